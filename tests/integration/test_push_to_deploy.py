@@ -23,7 +23,7 @@ from sixfold import clock as clocks
 from sixfold.bus import open_bus
 from sixfold.process import Process
 from sixfold_events.types.deploy import DeploymentFinished, DeploymentStepReported
-from sixfold_functions.deploy import appspec, client
+from sixfold_functions.deploy import client
 
 INSTANCES = ("i-1", "i-2", "i-3")
 
@@ -81,9 +81,11 @@ def check_one_at_a_time(steps: Iterable[DeploymentStepReported]) -> None:
     busy: tuple[str, str] | None = None
     for each in steps:
         mine = (each.deployment_id, each.instance)
-        assert busy in (None, mine), f"{mine} begins {each.lifecycle_event} while {busy} is under way"
-        last = each.lifecycle_event == appspec.IN_PLACE_NAMES[-1] and each.status != "InProgress"
-        busy = None if last or each.status == "Failed" else mine
+        if each.step is None:
+            continue
+        assert busy in (None, mine), f"{mine} begins {each.step.lifecycle_event} while {busy} is under way"
+        last = each.step.lifecycle_event == "ValidateService" and each.step.status != "InProgress"
+        busy = None if last or each.step.status == "Failed" else mine
 
 
 @pytest.mark.slow
@@ -113,7 +115,9 @@ async def test_a_push_is_built_and_deployed_and_a_bad_one_is_taken_back(tree: Tr
 
         first, failed, rollback = await eventually(ended, "the rollback has ended", 60)
         steps = [each async for each in client.read(process, DeploymentStepReported)]
-        targets = {each.instance: each.status for each in await client.targets(process, failed.deployment_id)}
+        found = await client.targets(process, (await client.history(process)).get(failed.deployment_id))
+        targets = {name: each.status for name, each in found.items()}
+        await process.resources.close()
     assert [(each.status, each.revision) for each in (first, failed, rollback)] == [
         ("Succeeded", good),
         ("Failed", bad),

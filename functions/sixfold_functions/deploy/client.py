@@ -1,4 +1,4 @@
-"""Requests deployments and reads their status: the module of `deploy` that other capabilities may import."""
+"""Requests and steers deployments, and reads their status: the module of `deploy` that other capabilities may import."""
 
 from __future__ import annotations
 
@@ -6,97 +6,196 @@ import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator
 from typing import TypeVar
 
+import msgspec
+
 from sixfold.bus import EARLIEST, Record, Start, TopicPartition, reader
-from sixfold.errors import UsageError
+from sixfold.errors import SixfoldError, UsageError
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events import DecodeError, Event, cloudevents
-from sixfold_events.event import key_of
 from sixfold_events.types.deploy import (
-    AgentDeregistered,
+    AgentSeen,
     DeploymentChanged,
     DeploymentRequested,
-    DeploymentStepReported,
-    DeploymentStopRequested,
+    DeploymentSignalled,
     DeploymentTargetChanged,
-    InstanceChanged,
+    Step,
 )
+from sixfold_functions.deploy import model, topics
 
 E = TypeVar("E", bound=Event)
 
+HISTORY_MAX = 20_000
+"""Number of deployments that a History keeps. It forgets the oldest ones that have ended."""
+ACCEPT_S = 30.0
+"""How long `create` waits for the deploy functions."""
+CLOCKS_APART_MS = 5_000
+"""How much earlier than the time in an event a reader starts, because another machine may have written the record."""
+_LOOK_S_MIN, _LOOK_S_MAX = 0.01, 0.25
 
-async def request(process: Process, wanted: DeploymentRequested, *, source: str) -> None:
-    """Publishes a deployment request. It is durable when this returns.
 
-    A second request with the same id has no effect.
-    """
-    await Publisher(process.require_bus(), source=source, clock=process.clock).publish(wanted)
+class NotAcceptedError(SixfoldError):
+    """The deploy functions did not take a request in time. They will when they run again."""
 
 
-async def stop(process: Process, deployment_id: str, *, reason: str, rollback: bool, source: str) -> DeploymentChanged:
-    """Requests the end of a deployment. Returns its current state.
+class History:
+    """The current state of recent deployments."""
 
-    With `rollback`, the instances that got the new revision then get the last good one. Raises UsageError if the
-    deployment does not exist or has ended.
-    """
-    found = next((each for each in await deployments(process) if each.deployment_id == deployment_id), None)
-    if found is None:
-        raise UsageError(f"there is no deployment {deployment_id!r}; list them with `sixfold deploy list`")
-    if found.status not in ("Created", "InProgress"):
-        raise UsageError(f"deployment {deployment_id} has already ended: {found.status}")
-    event = DeploymentStopRequested(group=found.group, deployment_id=deployment_id, reason=reason, rollback=rollback)
-    await Publisher(process.require_bus(), source=source, clock=process.clock).publish(event)
+    def __init__(self, process: Process) -> None:
+        self.deployments: dict[str, DeploymentChanged] = {}
+        """By id."""
+        self._groups: dict[str, dict[str, DeploymentChanged]] = {}
+        self.view = process.follower("deploy.status", self._apply)
+
+    def _apply(self, event: Event) -> None:
+        if not isinstance(event, DeploymentChanged):
+            return
+        self.deployments[event.deployment_id] = event
+        self._groups.setdefault(event.group_id, {})[event.deployment_id] = event
+        if len(self.deployments) > HISTORY_MAX:
+            oldest = next((each for each in self.deployments.values() if each.status in model.ENDED), None)
+            if oldest is not None:
+                del self.deployments[oldest.deployment_id], self._groups[oldest.group_id][oldest.deployment_id]
+
+    def newest_first(self, group_id: str = "") -> list[DeploymentChanged]:
+        """Returns the deployments of a group, or of all groups."""
+        found = self._groups.get(group_id, {}) if group_id else self.deployments
+        return sorted(reversed(found.values()), key=lambda each: -each.created_at_ms)
+
+    def get(self, deployment_id: str) -> DeploymentChanged:
+        """Returns a deployment. Raises UsageError if there is none with this id."""
+        if deployment_id not in self.deployments:
+            raise UsageError(f"there is no deployment {deployment_id!r}; list them with `sixfold deploy list`")
+        return self.deployments[deployment_id]
+
+    async def close(self) -> None:
+        """Stops reading the topic."""
+        await self.view.close()
+
+
+async def _open_history(process: Process) -> History:
+    await topics.ensure(process.require_bus())
+    return History(process)
+
+
+async def history(process: Process) -> History:
+    """Returns the history with all changes until now. Raises BusError."""
+    found = await process.resources.get(_open_history)
+    await found.view.catch_up()
     return found
 
 
-async def forget(process: Process, group: str, instance: str, *, source: str) -> None:
-    """Removes an instance from a group. It is added again when its agent next polls for commands."""
-    event = AgentDeregistered(group=group, instance=instance)
+async def create(process: Process, wanted: DeploymentRequested, *, source: str) -> DeploymentChanged:
+    """Requests a deployment and returns its first state. Raises NotAcceptedError after `ACCEPT_S`.
+
+    A second request with the same id has no effect.
+    """
+    await history(process)
+    await Publisher(process.require_bus(), source=source, clock=process.clock).publish(wanted)
+    await process.clock.sleep(_LOOK_S_MIN)
+    return await accepted(process, wanted.deployment_id)
+
+
+async def accepted(process: Process, deployment_id: str) -> DeploymentChanged:
+    """Waits until a requested deployment has a state, and returns it. Raises NotAcceptedError after `ACCEPT_S`."""
+    deadline_s, wait_s = process.clock.monotonic() + ACCEPT_S, _LOOK_S_MIN
+    while process.clock.monotonic() < deadline_s:
+        if found := (await history(process)).deployments.get(deployment_id):
+            return found
+        await process.clock.sleep(wait_s)
+        wait_s = min(2 * wait_s, _LOOK_S_MAX)
+    raise NotAcceptedError(
+        f"deployment {deployment_id} was requested, but not accepted within {ACCEPT_S:g} s. It begins when "
+        "the deploy functions run; check them with `sixfold status`"
+    )
+
+
+async def signal(
+    process: Process,
+    deployment: DeploymentChanged,
+    name: str,
+    *,
+    source: str,
+    reason: str = "",
+    rollback: bool | None = None,
+) -> None:
+    """Sends a signal to a deployment; see `DeploymentSignalled`. Raises UsageError if the deployment has ended."""
+    if deployment.status in model.ENDED:
+        raise UsageError(f"deployment {deployment.deployment_id} has already ended: {deployment.status}")
+    event = DeploymentSignalled(
+        group_id=deployment.group_id,
+        deployment_id=deployment.deployment_id,
+        signal=name,
+        reason=reason,
+        rollback=rollback,
+    )
     await Publisher(process.require_bus(), source=source, clock=process.clock).publish(event)
 
 
-async def deployments(process: Process) -> list[DeploymentChanged]:
-    """Returns the current state of every deployment, newest first."""
-    found = await _latest(process, DeploymentChanged)
-    return sorted(found, key=lambda each: (-each.created_at_ms, each.deployment_id))
+class Target(msgspec.Struct, kw_only=True):
+    """The state of one instance in a deployment."""
+
+    instance: str
+    status: str = model.PENDING
+    label: str = ""
+    """`Blue`, `Green` or empty."""
+    message: str = ""
+    changed_at_ms: int = 0
+    steps: dict[str, Step] = {}
+    """Its lifecycle events in order, by name. Those that have not begun are `Pending`, or `Skipped` after its end."""
+
+    def apply(self, event: DeploymentTargetChanged) -> None:
+        """Takes in a change. A repeated one has no lasting effect."""
+        if self.status in model.TARGET_ENDED:
+            return
+        self.status, self.message, self.changed_at_ms = event.status, event.message, event.changed_at_ms
+        self.label = event.label or self.label
+        for name in event.planned:
+            self.steps.setdefault(name, Step(lifecycle_event=name, status=model.PENDING))
+        if event.step is not None:
+            self.steps[event.step.lifecycle_event] = event.step
+        for name, step in self.steps.items() if self.status in model.TARGET_ENDED else ():
+            if step.status == model.PENDING:
+                self.steps[name] = msgspec.structs.replace(step, status=model.SKIPPED)
+            elif step.status == model.IN_PROGRESS:
+                ended = {"status": model.FAILED, "message": event.message, "ended_at_ms": event.changed_at_ms}
+                self.steps[name] = msgspec.structs.replace(step, **ended)
 
 
-async def targets(process: Process, deployment_id: str) -> list[DeploymentTargetChanged]:
-    """Returns the status of each instance in a deployment, sorted by instance."""
-    found = await _latest(process, DeploymentTargetChanged)
-    return sorted((each for each in found if each.deployment_id == deployment_id), key=lambda each: each.instance)
+async def target_changes(
+    process: Process, deployment: DeploymentChanged, *, follow: bool = False
+) -> AsyncGenerator[DeploymentTargetChanged, None]:
+    """Yields what has happened to the instances of a deployment, in order. The topic keeps it for 30 days.
 
-
-async def steps(process: Process, deployment: DeploymentChanged) -> list[DeploymentStepReported]:
-    """Returns the reports of agents on a deployment, as far as the topic still holds them.
-
-    Duplicates are removed: an agent sends a report again if it gets no response.
+    With `follow`, waits for more until all instances have ended. Close the iterator if you leave the loop early.
     """
-    start = Start("timestamp", deployment.created_at_ms)
-    found: dict[str, DeploymentStepReported] = {}
-    async for event in read(process, DeploymentStepReported, start=start):
-        if (event.group, event.deployment_id) == (deployment.group, deployment.deployment_id):
-            found.setdefault(event.report_id, event)
-    return list(found.values())
+    if deployment.status in model.ENDED and not deployment.targets:
+        return
+    start = Start("timestamp", deployment.created_at_ms - CLOCKS_APART_MS)
+    open_targets = set[str]()
+    changes = records(process, DeploymentTargetChanged, start=start, follow=follow, key=deployment.deployment_id)
+    async with contextlib.aclosing(changes):
+        async for _, event in changes:
+            yield event
+            if event.status not in model.TARGET_ENDED:
+                open_targets.add(event.instance)
+                continue
+            open_targets.discard(event.instance)
+            if not open_targets:  # all instances were `Pending` before the first one ended
+                return
 
 
-async def instances(process: Process) -> list[InstanceChanged]:
-    """Returns all registered instances, sorted by group and name."""
-    found = await _latest(process, InstanceChanged)
-    return sorted((each for each in found if not each.forgotten), key=lambda each: (each.group, each.instance))
+async def targets(process: Process, deployment: DeploymentChanged) -> dict[str, Target]:
+    """Returns the instances of a deployment by name, in the order of their turns."""
+    found: dict[str, Target] = {}
+    async for event in target_changes(process, deployment):
+        found.setdefault(event.instance, Target(instance=event.instance)).apply(event)
+    return found
 
 
-async def groups(process: Process) -> tuple[str, ...]:
-    """Returns the names of the groups that have instances."""
-    return tuple(sorted({each.group for each in await instances(process)}))
-
-
-async def _latest(process: Process, cls: type[E]) -> list[E]:
-    """Returns the newest event of each key of a compacted topic."""
-    found: dict[bytes | None, E] = {}
-    async for event in read(process, cls):
-        found[key_of(event)] = event
-    return list(found.values())
+async def last_seen(process: Process) -> dict[str, int]:
+    """Returns when the agent of each instance last asked for commands, in Unix milliseconds; exact to a minute."""
+    return {each.instance: each.seen_at_ms async for each in read(process, AgentSeen)}
 
 
 async def read(process: Process, cls: type[E], *, start: Start = EARLIEST) -> AsyncIterator[E]:
@@ -106,9 +205,9 @@ async def read(process: Process, cls: type[E], *, start: Start = EARLIEST) -> As
 
 
 async def records(
-    process: Process, cls: type[E], *, start: Start = EARLIEST, follow: bool = False
+    process: Process, cls: type[E], *, start: Start = EARLIEST, follow: bool = False, key: str | None = None
 ) -> AsyncGenerator[tuple[Record, E], None]:
-    """Yields each event of type `cls` with its record. With `follow`, waits for new events and never ends.
+    """Yields each event of type `cls`, or those with `key`, with its record. With `follow`, it never ends.
 
     Close the iterator (contextlib.aclosing) if you leave the loop early.
     """
@@ -118,6 +217,7 @@ async def records(
     if spec is None:
         return  # no deployment has been requested on this bus yet
     partitions = [TopicPartition(topic, number) for number in range(spec.partitions)]
+    wanted = None if key is None else key.encode()
     async with bus.assign(partitions, start=start) as consumer:
         batches = (
             reader.follow(consumer)
@@ -127,7 +227,7 @@ async def records(
         async with contextlib.aclosing(batches):
             async for batch in batches:
                 for record in batch:
-                    event = _decoded(process, cls, record)
+                    event = _decoded(process, cls, record) if wanted in (None, record.key) else None
                     if event is not None:
                         yield record, event
 

@@ -7,11 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import deque
 from collections.abc import Callable
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
-import msgspec
 import structlog
 
 from sixfold import clock as clocks
@@ -28,36 +26,23 @@ T = TypeVar("T")
 DOWNLOADS_MS = 24 * 3600 * 1000
 """How long an instance may download the artifact of a command; longer than any deployment takes."""
 COMMANDS_MAX = 64
-"""Maximum number of commands kept per instance. An instance gets one at a time, and each expires in about a minute."""
+"""Maximum number of commands and of artifacts kept per instance. It gets one command at a time from each group."""
 BEHIND_S = 2.0
 """How long a download waits for the command that permits it. The agent may have received the command from another
 gateway, which has read more of the topic than this one."""
 _RETRY_S = 1.0
 
 
-class Recipient(NamedTuple):
-    """The instance that a command is for, and its group.
-
-    The group is included so that a moved instance gets no commands of its old group.
-    """
-
-    group: str
-    instance: str
-
-
-class _Addressed(msgspec.Struct):
-    """The only field of a command's signed payload that this module needs."""
-
-    group: str
-
-
 class AgentCommandQueue:
-    """Recent commands by recipient. Call `start` before the first request."""
+    """Recent commands by instance. Call `start` before the first request."""
 
     def __init__(self, process: Process) -> None:
         self._process = process
-        self._commands: dict[Recipient, deque[tuple[Record, AgentCommandIssued]]] = {}
-        self._arrivals: dict[Recipient, asyncio.Event] = {}
+        self._commands: dict[str, dict[int, AgentCommandIssued]] = {}
+        """For each instance, its commands by offset, as long as they have not expired."""
+        self._artifacts: dict[str, dict[str, tuple[str, int]]] = {}
+        """For each instance, what it was told to download and when, by deployment; oldest first."""
+        self._arrivals: dict[str, asyncio.Event] = {}
         self._tasks: list[asyncio.Task[None]] = []
         self._closed = False
 
@@ -69,20 +54,16 @@ class AgentCommandQueue:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    def had_command(self, recipient: Recipient) -> bool:
-        """Returns whether the recipient had a command in the last 24 hours, or since the start of this gateway."""
-        return recipient in self._commands
+    async def wait(self, instance: str, after: int, wait_s: float) -> list[messages.Envelope]:
+        """Returns the instance's unexpired commands after offset `after`. Waits up to `wait_s` seconds for one."""
+        return await self._until(instance, lambda: self._after(instance, after), wait_s)
 
-    async def wait(self, recipient: Recipient, after: int, wait_s: float) -> list[messages.Envelope]:
-        """Returns the recipient's unexpired commands after offset `after`. Waits up to `wait_s` seconds for one."""
-        return await self._until(recipient, lambda: self._after(recipient, after), wait_s)
+    async def may_download(self, instance: str, digest: str) -> bool:
+        """Returns whether a command of the last 24 hours tells the instance to install the artifact `digest`."""
+        return await self._until(instance, lambda: self._gives(instance, digest), BEHIND_S)
 
-    async def may_download(self, recipient: Recipient, digest: str) -> bool:
-        """Returns whether a command of the last 24 hours tells the recipient to install the artifact `digest`."""
-        return await self._until(recipient, lambda: self._gives(recipient, digest), BEHIND_S)
-
-    async def _until(self, recipient: Recipient, look: Callable[[], T], wait_s: float) -> T:
-        """Calls `look` at each new command of the recipient until it returns a true value, or until `wait_s` has
+    async def _until(self, instance: str, look: Callable[[], T], wait_s: float) -> T:
+        """Calls `look` at each new command of the instance until it returns a true value, or until `wait_s` has
         passed."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + wait_s
@@ -90,24 +71,21 @@ class AgentCommandQueue:
             found = look()
             if found or self._closed or loop.time() >= deadline:
                 return found
-            arrival = self._arrivals.setdefault(recipient, asyncio.Event())
+            arrival = self._arrivals.setdefault(instance, asyncio.Event())
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(deadline):
                     await arrival.wait()
 
-    def _gives(self, recipient: Recipient, digest: str) -> bool:
+    def _gives(self, instance: str, digest: str) -> bool:
         since_ms = clocks.now_ms(self._process.clock) - DOWNLOADS_MS
-        return any(
-            event.artifact == digest and record.timestamp_ms >= since_ms
-            for record, event in self._commands.get(recipient, ())
-        )
+        return any(each == digest and at_ms >= since_ms for each, at_ms in self._artifacts.get(instance, {}).values())
 
-    def _after(self, recipient: Recipient, after: int) -> list[messages.Envelope]:
+    def _after(self, instance: str, after: int) -> list[messages.Envelope]:
         now_ms = clocks.now_ms(self._process.clock)
         return [
-            messages.Envelope(record.offset, event.payload, event.signature)
-            for record, event in self._commands.get(recipient, ())
-            if record.offset > after and event.expires_at_ms >= now_ms
+            messages.Envelope(offset, event.payload, event.signature)
+            for offset, event in self._commands.get(instance, {}).items()
+            if offset > after and event.expires_at_ms >= now_ms
         ]
 
     async def _read(self) -> None:
@@ -124,17 +102,22 @@ class AgentCommandQueue:
             await self._process.clock.sleep(_RETRY_S)
 
     def _take(self, record: Record, event: AgentCommandIssued) -> None:
-        try:
-            recipient = Recipient(msgspec.json.decode(event.payload, type=_Addressed).group, event.instance)
-        except msgspec.DecodeError as error:
-            log.error(
-                "skipped an invalid command", action="deploy.hub.refused", command=event.command_id, reason=str(error)
-            )
-            return
-        kept = self._commands.setdefault(recipient, deque(maxlen=COMMANDS_MAX))
-        if not any(known.offset == record.offset for known, _ in kept):
-            kept.append((record, event))
-        arrival = self._arrivals.pop(recipient, None)
+        instance, now_ms = event.instance, clocks.now_ms(self._process.clock)
+        withdrawn = event.deployment_id if event.stops else None
+        kept = [
+            (offset, each)
+            for offset, each in self._commands.get(instance, {}).items()
+            if each.expires_at_ms >= now_ms and each.deployment_id != withdrawn
+        ]
+        self._commands[instance] = dict([*kept, (record.offset, event)][-COMMANDS_MAX:])
+        artifacts = self._artifacts.setdefault(instance, {})
+        if event.stops:
+            artifacts.pop(event.deployment_id, None)
+        elif event.artifact:
+            artifacts[event.deployment_id] = (event.artifact, record.timestamp_ms)
+            if len(artifacts) > COMMANDS_MAX:
+                del artifacts[next(iter(artifacts))]
+        arrival = self._arrivals.pop(instance, None)
         if arrival is not None:
             arrival.set()
 

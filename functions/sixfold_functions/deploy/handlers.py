@@ -1,7 +1,8 @@
-"""The deploy functions: `deploy.start` validates requests, `deploy.step` runs a group's deployments.
+"""The deploy functions: `deploy.start` accepts requests, `deploy.step` decides, and `deploy.task` does the slow work.
 
-All events for `deploy.step` are on one topic with the group as the key. One partition, in one order, therefore holds
-everything about a group. The current time is the record's timestamp, so that a redelivery leads to the same decision.
+All events for `deploy.step` are on one topic with the group's id as the key. One partition, in one order, therefore
+holds everything about a group. The current time is the record's timestamp, so that a redelivery leads to the same
+decision.
 
 A deployment always ends. If the last attempt of a handler fails, the deployment fails with that error as its reason;
 the event does not become a dead letter that blocks the group.
@@ -11,164 +12,181 @@ from __future__ import annotations
 
 import asyncio
 import datetime
+import json
 import re
-import tempfile
-from collections.abc import Sequence
-from pathlib import Path
+import uuid
 
 import msgspec
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from sixfold import Context, Retry, function
-from sixfold.files import content_store, yaml_document
+from sixfold import clock as clocks
+from sixfold.errors import message_of
+from sixfold_events import Event
 from sixfold_events.types.deploy import (
     AgentCommandIssued,
-    AgentDeregistered,
-    AgentSeen,
+    AlarmCheckRequested,
+    DeployCatalogChanged,
+    DeploymentAccepted,
     DeploymentChanged,
     DeploymentFinished,
     DeploymentPrepared,
     DeploymentRequested,
+    DeploymentSignalled,
+    DeploymentSpec,
     DeploymentStepReported,
     DeploymentStopRequested,
     DeploymentTargetChanged,
-    DeploymentTimedOut,
-    InstanceChanged,
+    DeploymentTimerFired,
+    GroupMembershipChanged,
+    Plan,
+    PreparationRequested,
+    RetirementRequested,
+    TrafficChangeRequested,
 )
-from sixfold_functions.deploy import bundle, client, model, rollout, settings, signed_command
+from sixfold_functions.deploy import alarms, catalog, fleet, model, plan, rollout, settings, signed_command
+from sixfold_functions.deploy.plan import CannotBeginError
+from sixfold_functions.deploy.revision import sources
+from sixfold_functions.deploy.traffic import balancer
 
-# Validate a request before any instance is touched.
-
-_NAME = re.compile(r"[A-Za-z0-9.@_-]{1,100}")
-_IDENTIFIER = re.compile(r"[A-Za-z0-9.@_:-]{1,200}")
-
-
-async def validate_request(request: DeploymentRequested, store: content_store.Objects) -> str:
-    """Validates names, artifact and AppSpec. Returns an error message, empty if they are valid.
-
-    Raises errors that a retry may fix.
-    """
-    for what, text in (("application", request.application), ("group", request.group)):
-        if not _NAME.fullmatch(text):
-            return f"{what} is {text[:120]!r}; expected 1 to 100 letters, digits or . @ _ -"
-    for what, text in (("deployment id", request.deployment_id), ("revision", request.revision)):
-        if not _IDENTIFIER.fullmatch(text):
-            return f"{what} is {text[:220]!r}; expected 1 to 200 letters, digits or . @ _ : -"
-    if not model.CONFIG.fullmatch(request.config):
-        return f"config is {request.config[:120]!r}; expected {model.CONFIGS}"
-    try:
-        if await store.size(request.artifact) > bundle.DOWNLOAD_BYTES_MAX:
-            return f"artifact {request.artifact} is larger than {bundle.DOWNLOAD_BYTES_MAX} bytes; make it smaller"
-        with tempfile.TemporaryDirectory(prefix="sixfold-deploy-") as folder:
-            path = Path(folder) / "bundle.tar.gz"
-            await store.save(request.artifact, path)
-            await asyncio.to_thread(bundle.inspect, path, request.appspec)
-    except (content_store.ObjectNotFoundError, content_store.CorruptObjectError, bundle.ArchiveError) as error:
-        return f"artifact {request.artifact}: {error}"
-    except yaml_document.DocumentError as error:
-        return str(error)
-    return ""
-
-
-_SEEN_AGAIN_MS = 60_000
-"""Minimum interval between two `deploy.instances` events of a living instance."""
 RETRY = Retry()
 """Ten attempts in about 90 seconds. An error that lasts longer, such as a full disk, needs an operator."""
-PREPARE_S, PREPARE_MARGIN_S = 270.0, 30.0
-"""Time limit for validating an artifact of the maximum size.
+TASK_S, TASK_MARGIN_S = 1500.0, 30.0
+"""Time limit for fetching a revision and starting instances.
 
 It is shorter than the function's own time limit, which would send the event to the dead-letter topic.
 """
+TASKS_MAX = 32
+"""Number of groups for which `deploy.task` works at the same time."""
+_IDENTIFIER = re.compile(r"[A-Za-z0-9.@_:-]{1,200}")
+_NO_GROUP = "invalid"
+"""The group id of requests that cannot be accepted."""
 
 
 @function(
     name="deploy.start",
-    on=DeploymentRequested,
-    emits=[DeploymentPrepared],
-    timeout_s=PREPARE_S + PREPARE_MARGIN_S,
+    on=[DeploymentRequested, DeploymentStopRequested, DeployCatalogChanged],
+    emits=[
+        DeploymentAccepted,
+        DeploymentSignalled,
+        GroupMembershipChanged,
+        DeployCatalogChanged,
+        TrafficChangeRequested,
+    ],
     retry=RETRY,
 )
-async def start(event: DeploymentRequested, ctx: Context) -> None:
-    """Validates a deployment request and publishes the result for `deploy.step`."""
-    try:
-        async with asyncio.timeout(PREPARE_S):
-            problem = await validate_request(event, ctx.process.objects)
-    except Exception as error:
-        if not _is_last(ctx):
-            raise
-        problem = f"could not validate artifact {event.artifact} in {ctx.attempt} attempts: {_said(error)}"
-    ctx.emit(DeploymentPrepared(**msgspec.structs.asdict(event), problem=problem))
+async def start(event: DeploymentRequested | DeploymentStopRequested | DeployCatalogChanged, ctx: Context) -> None:
+    """Finds the groups that a request or a changed instance concerns, and tells `deploy.step`."""
+    if isinstance(event, DeploymentRequested):
+        problem = _problem_of(event)
+        group_id = _NO_GROUP if problem else await _group_id_of(event, ctx)
+        spec = DeploymentSpec(**msgspec.structs.asdict(event))
+        ctx.emit(DeploymentAccepted(group_id=group_id, spec=spec, problem=problem))
+    elif isinstance(event, DeploymentStopRequested):
+        if group := (await catalog.read(ctx.process)).group(event.application, event.group):
+            stop = DeploymentSignalled(
+                group_id=group["deploymentGroupId"],
+                deployment_id=event.deployment_id,
+                signal="stop",
+                reason=event.reason,
+                rollback=event.rollback,
+            )
+            ctx.emit(stop)
+    elif event.entry.startswith(("instance/", "balancer/")):
+        known = await catalog.read(ctx.process)
+        ctx.emit(*balancer.requests_after(event, known))
+        if event.entry.startswith("instance/"):
+            ctx.emit(*_memberships(event, known, ctx.record.timestamp_ms))
+
+
+def _problem_of(request: DeploymentRequested) -> str:
+    """Returns what is wrong with the form of a request; empty if nothing is."""
+    for what, text in (("application", request.application), ("group", request.group)):
+        if not catalog.NAME.fullmatch(text):
+            return f"{what} is {text[:120]!r}; expected {catalog.NAMES}"
+    for what, text in (("deployment id", request.deployment_id), ("revision", request.revision)):
+        if not _IDENTIFIER.fullmatch(text):
+            return f"{what} is {text[:220]!r}; expected 1 to 200 letters, digits or . @ _ : -"
+    for what, text in (("location", request.location), ("options", request.options)):
+        try:
+            msgspec.json.decode(text or "{}", type=dict)
+        except msgspec.DecodeError as error:
+            return f"{what} is not a JSON object: {error}"
+    if _file_exists_behavior(request.options) not in ("DISALLOW", "OVERWRITE", "RETAIN"):
+        return "fileExistsBehavior is not known; expected DISALLOW, OVERWRITE or RETAIN"
+    return ""
+
+
+def _file_exists_behavior(options: str) -> str:
+    return str(json.loads(options or "{}").get("fileExistsBehavior", "DISALLOW"))
+
+
+async def _group_id_of(request: DeploymentRequested, ctx: Context) -> str:
+    """Returns the id of the request's group. Creates the group and its application if they do not exist."""
+    known = await catalog.read(ctx.process)
+    group = known.group(request.application, request.group)
+    if group is None:
+        changes: list[catalog.Change] = []
+        application = known.application(request.application)
+        if application is None:
+            application = catalog.new_application(request.application, str(uuid.uuid4()), ctx.clock.now())
+            changes.append(("application", application["applicationId"], application))
+        group = catalog.new_group(application["applicationId"], request.group, str(uuid.uuid4()))
+        await catalog.write(ctx.process, *changes, ("group", group["deploymentGroupId"], group))
+    return str(group["deploymentGroupId"])
+
+
+def _memberships(change: DeployCatalogChanged, known: catalog.Catalog, at_ms: int) -> list[GroupMembershipChanged]:
+    """Returns the groups that an instance has joined or left. It joins only when it has an agent."""
+    name = change.entry.removeprefix("instance/")
+    before, after = json.loads(change.previous or "{}"), json.loads(change.document or "{}")
+    found = []
+    for group_id, group in known.all("group").items():
+        was, is_now = catalog.selects(group, before), catalog.selects(group, after)
+        joined = is_now and after.get("hasAgent") and not (was and before.get("hasAgent"))
+        if joined or (was and not is_now):
+            found.append(GroupMembershipChanged(group_id=group_id, instance=name, joined=is_now, at_ms=at_ms))
+    return found
 
 
 @function(
     name="deploy.step",
     on=[
-        DeploymentPrepared,
-        DeploymentStepReported,
-        DeploymentStopRequested,
-        DeploymentTimedOut,
-        AgentSeen,
-        AgentDeregistered,
+        *(DeploymentAccepted, DeploymentPrepared, DeploymentSignalled),
+        *(DeploymentStepReported, DeploymentTimerFired, GroupMembershipChanged),
     ],
     emits=[
-        AgentCommandIssued,
-        DeploymentChanged,
-        DeploymentTargetChanged,
-        DeploymentFinished,
-        DeploymentTimedOut,
-        InstanceChanged,
+        *(DeploymentChanged, DeploymentTargetChanged, DeploymentFinished, DeploymentTimerFired),
+        *(AgentCommandIssued, TrafficChangeRequested, PreparationRequested, AlarmCheckRequested, RetirementRequested),
     ],
-    tables=["groups", "instances"],
+    reads=DeployCatalogChanged,
+    tables="groups",
     retry=RETRY,
 )
 async def step(event: rollout.GroupEvent, ctx: Context) -> None:
-    """Advances the deployments of a group, one at a time.
-
-    After a failure, it starts a rollback to the last revision that succeeded.
-    """
+    """Advances the deployments of a group, one at a time, and rolls back those that fail."""
     groups = ctx.table("groups")
-    stored = await groups.get(event.group)
-    before = msgspec.convert(stored, model.Group) if stored else model.Group(name=event.group)
+    stored = await groups.get(event.group_id)
+    before = msgspec.msgpack.decode(stored, type=model.Group) if stored else model.Group(id=event.group_id)
     limits = (await ctx.resource(settings.open_settings)).limits
     now_ms = ctx.record.timestamp_ms
-    known: tuple[str, ...] = ()
-    if isinstance(event, DeploymentPrepared) and not before.instances:
-        known = await _known_groups(ctx)
-    after, effects = rollout.decide(before, event, now_ms, limits, known)
+    after, effects = rollout.decide(before, event, now_ms, limits)
     try:
-        commands = iter(await _signed(effects, before.name, now_ms, limits, ctx))
+        commands = await _signed(effects, event.group_id, limits, ctx)
     except Exception as error:
         if not _is_last(ctx):
             raise
-        reason = f"could not sign the commands to the instances: {_said(error)}"
-        after, effects = rollout.give_up(before, event, now_ms, limits, reason)
-        commands = iter(())
+        reason = f"could not sign the commands to the instances: {message_of(error)}"
+        after, more = rollout.give_up(after, now_ms, limits, reason)
+        effects, commands = [*effects, *more], []
     if after != before:
-        groups.put(event.group, msgspec.to_builtins(after))
-    for effect in effects:
-        match effect:
-            case model.Command() | model.StopCommand():
-                ctx.emit(next(commands))
-            case model.DeploymentMoved():
-                _announce(effect.deployment, after.name, now_ms, ctx)
-            case model.TargetMoved():
-                ctx.emit(
-                    DeploymentTargetChanged(
-                        target=f"{effect.deployment_id}/{effect.instance}",
-                        deployment_id=effect.deployment_id,
-                        instance=effect.instance,
-                        status=effect.status,
-                        message=effect.message,
-                        changed_at_ms=now_ms,
-                    )
-                )
-            case model.Timer(due_ms=0):
-                ctx.unschedule(after.name)
-            case model.Timer():
-                due = DeploymentTimedOut(group=after.name, deployment_id=effect.deployment_id, due_at_ms=effect.due_ms)
-                ctx.schedule(datetime.datetime.fromtimestamp(effect.due_ms / 1000, datetime.UTC), due, name=after.name)
-    if isinstance(event, AgentSeen | AgentDeregistered):
-        await _register(event, now_ms, ctx)
+        groups.put(event.group_id, msgspec.msgpack.encode(after))
+    ctx.emit(*commands, *(each for each in effects if isinstance(each, Event)))
+    for timer in (each for each in effects if isinstance(each, model.Timer)):
+        if timer.due_ms:
+            due = datetime.datetime.fromtimestamp(timer.due_ms / 1000, datetime.UTC)
+            ctx.schedule(due, DeploymentTimerFired(group_id=after.id, due_at_ms=timer.due_ms), name=after.id)
+        else:
+            ctx.unschedule(after.id)
 
 
 def _is_last(ctx: Context) -> bool:
@@ -176,117 +194,171 @@ def _is_last(ctx: Context) -> bool:
     return ctx.attempt >= RETRY.attempts_max
 
 
-def _said(error: Exception) -> str:
-    return str(error).strip() or type(error).__name__
-
-
-async def _known_groups(ctx: Context) -> tuple[str, ...]:
-    """Returns the groups that have instances. They are only used in an error message."""
-    try:
-        return await client.groups(ctx.process)
-    except Exception:
-        if not _is_last(ctx):
-            raise
-        return ()
-
-
 async def _signed(
-    effects: Sequence[model.Effect], group: str, now_ms: int, limits: rollout.Limits, ctx: Context
+    effects: list[rollout.Effect], group_id: str, limits: rollout.Limits, ctx: Context
 ) -> list[AgentCommandIssued]:
     """Signs the commands among `effects` and returns them in the same order."""
-    found = [each for each in effects if isinstance(each, model.Command | model.StopCommand)]
+    found = [each for each in effects if isinstance(each, model.AgentCommand)]
     if not found:
         return []
     signer = await ctx.resource(signed_command.open_signer)
-    return [_commanded(each, group, now_ms, limits, signer) for each in found]
-
-
-def _commanded(
-    effect: model.Command | model.StopCommand,
-    group: str,
-    now_ms: int,
-    limits: rollout.Limits,
-    signer: Ed25519PrivateKey,
-) -> AgentCommandIssued:
-    deployment, goal = effect.deployment, effect.deployment.goal
-    stops = isinstance(effect, model.StopCommand)
-    order = signed_command.Command(
-        command_id=f"{deployment.id}/{effect.instance}{'/stop' if stops else ''}",
-        instance=effect.instance,
-        group=group,
-        deployment_id=deployment.id,
-        application=goal.application,
-        revision=goal.revision,
-        artifact=goal.artifact,
-        appspec=goal.appspec,
-        issued_at_ms=now_ms,
-        expires_at_ms=now_ms + limits.answer_ms,
-        stops=stops,
-        ignore_application_stop_failures=deployment.ignore_stop_failures,
-    )
-    payload, signature = signed_command.sign(order, signer)
-    return AgentCommandIssued(
-        instance=effect.instance,
-        command_id=order.command_id,
-        deployment_id=deployment.id,
-        artifact=goal.artifact,
-        payload=payload,
-        signature=signature,
-        expires_at_ms=order.expires_at_ms,
-    )
-
-
-def _announce(deployment: model.Deployment, group: str, now_ms: int, ctx: Context) -> None:
-    goal = deployment.goal
-    ctx.emit(
-        DeploymentChanged(
-            deployment_id=deployment.id,
-            application=goal.application,
-            group=group,
-            revision=goal.revision,
-            creator=deployment.creator,
-            status=deployment.status,
-            reason=deployment.reason,
-            rollback_id=deployment.rollback_id,
-            created_at_ms=deployment.created_ms,
-            changed_at_ms=now_ms,
+    instances = (await catalog.read(ctx.process)).all("instance")
+    now_ms, issued = clocks.now_ms(ctx.clock), []  # not the record's time, or commands would expire in an outage
+    for spec, instance, command_id, events, ignore_failures in found:
+        address = catalog.tag_of(instances.get(instance, {}), catalog.ADDRESS_TAG)
+        command = signed_command.Command(
+            command_id=command_id,
+            instance=instance,
+            group_id=group_id,
+            group=spec.group,
+            application=spec.application,
+            deployment_id=spec.deployment_id,
+            revision=spec.revision,
+            artifact=spec.artifact,
+            appspec=spec.appspec,
+            events=events,
+            ignore_failures=ignore_failures,
+            file_exists_behavior=_file_exists_behavior(spec.options),
+            environment={"INSTANCE_ADDRESS": address, **sources.environment_of(spec.location)},
+            heartbeat_ms=limits.answer_ms // 4,
+            # A command to stop must outlast the one that it stops, which may still arrive.
+            expires_at_ms=now_ms + (limits.answer_ms if events else limits.step_ms_max),
         )
-    )
-    if deployment.status in (model.SUCCEEDED, model.FAILED, model.STOPPED):
-        ctx.emit(
-            DeploymentFinished(
-                deployment_id=deployment.id,
-                application=goal.application,
-                group=group,
-                revision=goal.revision,
-                creator=deployment.creator,
-                status=deployment.status,
-                reason=deployment.reason,
+        payload, signature = signed_command.sign(command, signer)
+        issued.append(
+            AgentCommandIssued(
+                instance=instance,
+                command_id=command_id,
+                deployment_id=spec.deployment_id,
+                artifact=spec.artifact if "DownloadBundle" in events else "",
+                stops=not events,
+                payload=payload,
+                signature=signature,
+                expires_at_ms=command.expires_at_ms,
             )
         )
+    return issued
 
 
-async def _register(event: AgentSeen | AgentDeregistered, now_ms: int, ctx: Context) -> None:
-    """Updates the table of instances. Publishes an event if an instance is new, removed or still alive."""
-    instances = ctx.table("instances")
-    key = f"{event.group}/{event.instance}"
-    row: dict[str, int] | None = await instances.get(key)
-    forgotten = isinstance(event, AgentDeregistered)
-    if forgotten:
-        instances.delete(key)
-    elif row is not None and now_ms - row["announced_ms"] < _SEEN_AGAIN_MS:
-        return
-    first_seen_ms = row["first_seen_ms"] if row else now_ms
-    if not forgotten:
-        instances.put(key, {"first_seen_ms": first_seen_ms, "announced_ms": now_ms})
-    if forgotten and row is None:
-        return
-    ctx.emit(
-        InstanceChanged(
-            instance=event.instance,
-            group=event.group,
-            first_seen_at_ms=first_seen_ms,
-            last_seen_at_ms=now_ms,
-            forgotten=forgotten,
+@function(
+    name="deploy.task",
+    on=[PreparationRequested, AlarmCheckRequested, RetirementRequested],
+    emits=[DeploymentPrepared, DeploymentSignalled, TrafficChangeRequested, DeployCatalogChanged],
+    ordering="key",
+    concurrency=TASKS_MAX,
+    timeout_s=TASK_S + TASK_MARGIN_S,
+    retry=RETRY,
+)
+async def task(event: PreparationRequested | AlarmCheckRequested | RetirementRequested, ctx: Context) -> None:
+    """Fetches revisions, reads alarms, and starts and ends the instances of blue/green deployments."""
+    if isinstance(event, RetirementRequested):
+        await _retire(event, ctx)
+    elif isinstance(event, AlarmCheckRequested):
+        if reason := await alarms.reason_to_stop(ctx.process, event.alarms, ignore_errors=event.ignore_errors):
+            ids = {"group_id": event.group_id, "deployment_id": event.deployment_id}
+            ctx.emit(DeploymentSignalled(**ids, signal="alarm", reason=reason))
+    else:
+        prepared = DeploymentPrepared(group_id=event.group_id, deployment_id=event.spec.deployment_id)
+        try:
+            async with asyncio.timeout(TASK_S):
+                artifact, planned = await _prepare(event.group_id, event.spec, ctx)
+            prepared = msgspec.structs.replace(prepared, artifact=artifact, plan=planned)
+        except CannotBeginError as error:
+            prepared = msgspec.structs.replace(prepared, error_code=error.code, problem=str(error))
+        except Exception as error:
+            if not _is_last(ctx):
+                raise
+            problem = f"could not be prepared in {ctx.attempt} attempts: {message_of(error)}"
+            prepared = msgspec.structs.replace(prepared, error_code="INTERNAL_ERROR", problem=problem)
+        ctx.emit(prepared)
+
+
+async def _prepare(group_id: str, spec: DeploymentSpec, ctx: Context) -> tuple[str, Plan]:
+    """Returns the artifact and the plan of a deployment. Raises CannotBeginError before any instance is touched."""
+    known = await catalog.read(ctx.process)
+    group = known.all("group").get(group_id)
+    if group is None:
+        raise CannotBeginError("DEPLOYMENT_GROUP_MISSING", f"group {spec.group!r} was deleted")
+    if group.get("computePlatform", "Server") != "Server":
+        platform = group["computePlatform"]
+        code = "INVALID_LAMBDA_CONFIGURATION" if platform == "Lambda" else "ECS_UPDATE_ERROR"
+        raise CannotBeginError(code, f"the compute platform is {platform}; Sixfold deploys only to servers")
+    chosen = plan.settings_of(group, spec)
+    config = plan.config_of(spec.config or group["deploymentConfigName"], known.all("config"))
+    zones = {each["instanceName"]: catalog.tag_of(each, catalog.ZONE_TAG) for each in known.selected(group)}
+    green = _named_replacements(known, chosen, spec, zones)
+    outline = plan.outline(chosen, spec, config)
+    if outline.balancer and outline.balancer not in known.all("balancer"):
+        raise CannotBeginError(
+            "ELB_INVALID_INSTANCE",
+            f"there is no load balancer {outline.balancer!r}; create it with `sixfold deploy balancer create`",
         )
-    )
+    if reason := await alarms.reason_to_stop(ctx.process, outline.alarms, ignore_errors=outline.ignore_alarm_errors):
+        raise CannotBeginError("ALARM_ACTIVE", reason)
+    artifact = await sources.checked_artifact(ctx.process, spec)
+    if not plan.is_blue_green(chosen, spec):
+        return artifact, plan.in_place(outline, chosen, spec, config, zones)
+    selection = _selection_of(chosen["targetInstances"] or {})
+    if not green:
+        original = chosen["autoScalingGroups"][0]["name"]
+        copy, green = await fleet.copy(ctx.process, original, spec.deployment_id, size=len(zones))
+        selection = {"autoScalingGroups": [{"name": copy}]}
+    return artifact, plan.blue_green(outline, chosen, config, list(zones), green, selection)
+
+
+def _named_replacements(
+    known: catalog.Catalog, chosen: plan.Document, spec: DeploymentSpec, zones: dict[str, str]
+) -> list[str]:
+    """Returns the new instances that a blue/green request names; empty for other deployments.
+
+    Raises CannotBeginError if the deployment would have no instances, or too many.
+    """
+    green: list[str] = []
+    if plan.is_blue_green(chosen, spec) and not (plan.starts_instances(chosen) and chosen.get("autoScalingGroups")):
+        named = known.selected(_selection_of(chosen["targetInstances"] or {}))
+        green = [each["instanceName"] for each in named if each["instanceName"] not in zones]
+        if not green:
+            raise CannotBeginError(
+                "NO_INSTANCES",
+                "a blue/green deployment needs new instances: a fleet of the group to copy, or `targetInstances` "
+                "that are not in the group",
+            )
+    count = len(green) or sum(not spec.only or each in spec.only for each in zones)
+    if not count:
+        fleets = sorted({each["fleet"] for each in known.all("instance").values() if each.get("fleet")})
+        raise CannotBeginError(
+            "NO_INSTANCES",
+            f"group {spec.group!r} has no instances; fleets with instances: {', '.join(fleets[:20]) or 'none'}. Add "
+            "an instance with `sixfold deploy register` and start its agent",
+        )
+    if max(count, len(zones)) > plan.INSTANCES_MAX:
+        raise CannotBeginError(
+            "OVER_MAX_INSTANCES", f"group {spec.group!r} has more than {plan.INSTANCES_MAX} instances; split it"
+        )
+    return green
+
+
+def _selection_of(targets: plan.Document) -> catalog.Document:
+    """Returns the members of a group that select the same instances as CodeDeploy's `TargetInstances`."""
+    found = {
+        "autoScalingGroups": [{"name": each} for each in targets.get("autoScalingGroups", ())],
+        "ec2TagFilters": targets.get("tagFilters"),
+        "ec2TagSet": targets.get("ec2TagSet"),
+    }
+    return {member: value for member, value in found.items() if value}
+
+
+async def _retire(event: RetirementRequested, ctx: Context) -> None:
+    """Gives the group its new instances, and ends the others unless a group still has them."""
+    retirement, known = event.retirement, await catalog.read(ctx.process)
+    group = known.all("group").get(event.group_id)
+    if group is not None and retirement.selection:
+        kept = {member: value for member, value in group.items() if member not in catalog.SELECTORS}
+        await catalog.write(ctx.process, ("group", event.group_id, {**kept, **json.loads(retirement.selection)}))
+    for instance in retirement.instances:
+        ctx.emit(TrafficChangeRequested(balancer=event.balancer, instance=instance, action="remove"))
+    if retirement.terminate:
+        found = [known.all("instance").get(each) for each in retirement.instances]
+        groups = known.all("group").values()
+        unused = [each for each in found if each and not any(catalog.selects(group, each) for group in groups)]
+        await fleet.terminate(ctx.process, [each["instanceName"] for each in unused if each.get("launched")])

@@ -1,185 +1,168 @@
-"""State of a group's deployments: record types, and tables of the allowed state transitions.
+"""State of a group's deployments: record types, and the table of a deployment's statuses.
 
-`rollout.py` decides over them; docs/internals/deployments.md shows the tables.
+`rollout.py` decides over them; docs/internals/deployments.md shows the table.
 """
 
 from __future__ import annotations
 
-import math
-import re
+import base64
+import hashlib
 from collections.abc import Mapping
 from typing import NamedTuple
 
 import msgspec
 
-KNOWN_MAX = 500
+from sixfold_events.types.deploy import DeploymentSpec, Phase, Plan, Retirement
+
+KNOWN_MAX = 100
 """Number of deployment ids that a group remembers to detect repeated requests."""
+QUEUE_MAX = 100
+"""Number of deployments that can wait in a group."""
 ROLLBACK = "rollback:"
 """Prefix of the `creator` of a rollback. The id of the deployment that it reverts follows."""
-JOIN = "join:"
-"""Prefix of the `creator` of a deployment to an instance that joined the group. The name of the instance follows."""
+JOIN = "join"
+"""The `creator` of a deployment to instances that joined the group."""
+WEIGHT = 100
+"""Weight of an instance in a load balancer, except while traffic moves in steps."""
 
-CREATED, PENDING = "Created", "Pending"
-IN_PROGRESS, SUCCEEDED, FAILED, SKIPPED = "InProgress", "Succeeded", "Failed", "Skipped"
-STOPPED = "Stopped"
+CREATED, QUEUED, PENDING, IN_PROGRESS = "Created", "Queued", "Pending", "InProgress"
+READY, BAKING = "Ready", "Baking"
+SUCCEEDED, FAILED, STOPPED, SKIPPED = "Succeeded", "Failed", "Stopped", "Skipped"
+ENDED = (SUCCEEDED, FAILED, STOPPED)
+"""Final statuses of a deployment."""
+TARGET_ENDED = (SUCCEEDED, FAILED, SKIPPED)
+"""Final statuses of an instance in a deployment."""
 
-CONFIG = re.compile(r"OneAtATime|HalfAtATime|AllAtOnce|\d{1,4}|\d{1,2}%")
-"""Valid values of `Deployment.config`."""
-CONFIGS = "OneAtATime, HalfAtATime, AllAtOnce, or how many instances must stay in service, for example 4 or 75%"
-"""The same for people."""
+NEXT: Mapping[str, tuple[str, ...]] = {
+    QUEUED: (CREATED, FAILED, STOPPED),
+    CREATED: (IN_PROGRESS, FAILED, STOPPED),
+    IN_PROGRESS: (READY, BAKING, SUCCEEDED, FAILED, STOPPED),
+    READY: (IN_PROGRESS, FAILED, STOPPED),
+    BAKING: (SUCCEEDED, FAILED, STOPPED),
+}
+"""The statuses that can follow each status of a deployment."""
+
+BLOCK = ("BeforeBlockTraffic", "BlockTraffic", "AfterBlockTraffic")
+INSTALL = (
+    *("ApplicationStop", "DownloadBundle", "BeforeInstall", "Install"),
+    *("AfterInstall", "ApplicationStart", "ValidateService"),
+)
+ALLOW = ("BeforeAllowTraffic", "AllowTraffic", "AfterAllowTraffic")
+"""The lifecycle events, in their order. Source: CodeDeploy user guide, "AppSpec hooks section"."""
+TRAFFIC: Mapping[str, str] = {"BlockTraffic": "block", "AllowTraffic": "allow"}
+"""The lifecycle events of the load balancer, with their actions. Agents run all others."""
+OLD_SCRIPTS = ("BeforeBlockTraffic", "AfterBlockTraffic", "ApplicationStop")
+"""The lifecycle events whose scripts come from the installed revision."""
 
 
-def in_progress_max(config: str, instances: int) -> int:
-    """Returns how many of `instances` can be deployed to at a time; 0 if too many must stay in service.
+def deployment_id_of(seed: str) -> str:
+    """Returns an id in CodeDeploy's form, for example `d-4ZK7Q2MNA`. The same seed gives the same id."""
+    return "d-" + base64.b32encode(hashlib.sha256(seed.encode()).digest()).decode()[:9]
 
-    Source: CodeDeploy user guide, "Instance health".
+
+def is_repair(spec: DeploymentSpec) -> bool:
+    """Returns whether a deployment installs a revision that has already succeeded on the group.
+
+    Such a deployment continues after a failure, and is not rolled back.
     """
-    if config == "AllAtOnce":
-        return instances
-    if config in ("OneAtATime", "HalfAtATime"):
-        return max(1, instances // 2) if config == "HalfAtATime" else 1
-    healthy_min = math.ceil(instances * int(config[:-1]) / 100) if config.endswith("%") else int(config)
-    return max(0, instances - healthy_min)
+    return spec.creator == JOIN or spec.creator.startswith(ROLLBACK)
 
 
-Transitions = Mapping[tuple[str, str], str]
+class Target(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """Progress of an instance in the current phase. Positions are indexes in the phase's lifecycle events."""
 
-DEPLOYMENT: Transitions = {
-    (CREATED, "begin"): IN_PROGRESS,
-    (CREATED, "refuse"): FAILED,
-    (CREATED, "stop"): STOPPED,
-    (IN_PROGRESS, "succeed"): SUCCEEDED,
-    (IN_PROGRESS, "fail"): FAILED,
-    (IN_PROGRESS, "stop"): STOPPED,
-}
-"""State transitions of a deployment: (state, input) -> new state. Other transitions are errors."""
-
-TARGET: Transitions = {
-    (PENDING, "command"): IN_PROGRESS,
-    (PENDING, "skip"): SKIPPED,
-    (IN_PROGRESS, "succeed"): SUCCEEDED,
-    (IN_PROGRESS, "fail"): FAILED,
-}
-"""State transitions of one instance in a deployment."""
-
-
-def moved(table: Transitions, state: str, by: str) -> str:
-    """Returns the state that follows `state` after the input `by`."""
-    return table[state, by]
-
-
-class Revision(NamedTuple):
-    """The revision to install."""
-
-    application: str
-    revision: str
-    artifact: str
-    appspec: str
-
-
-class Target(msgspec.Struct, frozen=True, kw_only=True):
-    """Progress of an instance that is being deployed to."""
-
-    instance: str
-    step: int = -1
-    """Index in `appspec.IN_PLACE` of the last lifecycle event that it reported; -1 before the first report."""
-    done: bool = False
-    """Whether it has reported the end of that lifecycle event."""
-    heard_ms: int
-    """Time of the last report or poll of its agent."""
+    first: int
+    """Position at which its current command began."""
+    position: int
+    """Position of the lifecycle event that runs or is next."""
+    begun: bool = False
+    """Whether the begin of that lifecycle event was reported."""
     due_ms: int
-    """Deadline for the next report."""
-    not_before_ms: int = 0
-    """The target cannot time out before this time. Set after the system was down."""
+    """Deadline for the next report or heartbeat."""
+    limit_ms: int
+    """Deadline for the next report. Heartbeats do not extend it."""
 
 
 class Deployment(msgspec.Struct, frozen=True, kw_only=True):
     """A deployment to one group."""
 
-    id: str
-    goal: Revision
-    creator: str
+    spec: DeploymentSpec
     created_ms: int
-    status: str = CREATED
-    reason: str = ""
-    only: tuple[str, ...] = ()
-    """Instances to deploy to; empty means the whole group. A rollback names those that got the bad revision."""
-    ignore_stop_failures: bool = False
-    """Whether instances continue if ApplicationStop fails."""
-    waiting: tuple[str, ...] = ()
-    """Instances that are still to be deployed to."""
-    targets: tuple[Target, ...] = ()
-    """Instances that are being deployed to."""
-    config: str = "OneAtATime"
-    """See `in_progress_max`."""
-    at_once: int = 1
-    """Maximum number of `targets`."""
-    touched: tuple[str, ...] = ()
-    """Instances on which the deployment has ended, successfully or not."""
+    status: str
+    plan: Plan | None = None
+    """None until it is prepared."""
+    phase: int = 0
+    """Index of the current phase."""
+    taken: int = 0
+    """How many of the phase's instances have had their turn."""
+    targets: dict[str, Target] = {}
+    """Instances in progress."""
+    statuses: dict[str, str] = {}
+    """Status of each instance."""
     failures: tuple[str, ...] = ()
-    """One `<instance>: <error>` per failed instance."""
+    """One `<instance>: <error>` for each failed instance."""
+    wait_until_ms: int = 0
+    """End of the preparation or of the phase's wait; 0 while instances work."""
+    alarms_at_ms: int = 0
+    """Time of the next check of its alarms; 0 if it has none."""
+    paused: bool = False
+    reason: str = ""
+    error_code: str = ""
     rollback_id: str = ""
 
     @property
-    def is_repair(self) -> bool:
-        """Whether it installs a revision that has already succeeded on the group.
+    def id(self) -> str:
+        return self.spec.deployment_id
 
-        Such a deployment continues after a failure, and is not rolled back.
-        """
-        return self.creator.startswith((ROLLBACK, JOIN))
+    @property
+    def current_phase(self) -> Phase:
+        assert self.plan is not None, "a deployment has phases once it is prepared"
+        return self.plan.phases[self.phase]
+
+    def command_id(self, instance: str) -> str:
+        """Returns the id of the current command of an instance that is in progress."""
+        return f"{self.id}/{instance}/{self.phase}.{self.targets[instance].first}"
 
 
 class Group(msgspec.Struct, frozen=True, kw_only=True):
-    """State of a deployment group: its instances, and its current and queued deployments."""
+    """State of a deployment group."""
 
-    name: str
-    instances: tuple[str, ...] = ()
-    """In the order in which they are deployed to."""
+    id: str
     current: Deployment | None = None
     queue: tuple[Deployment, ...] = ()
-    last_good: Mapping[str, Revision] = msgspec.field(default_factory=dict)
-    """For each application, the last revision that succeeded on all instances."""
+    last_good: DeploymentSpec | None = None
+    """The last requested deployment that succeeded."""
+    last_good_ms: int = 0
+    """When it was created. Instances that joined earlier took part in it."""
+    unhealthy: frozenset[str] = frozenset()
+    """Instances whose last deployment failed. They come first in the next one."""
+    joined: tuple[str, ...] = ()
+    """Instances that wait for the last good revision."""
     known: tuple[str, ...] = ()
     """Ids of the most recent deployments, newest last."""
+    abandoned: tuple[str, ...] = ()
+    """Ids of deployments that ended during their preparation, which may still start instances."""
     armed_ms: int = 0
     """When the group's timer fires; 0 if no timer is set."""
-    armed_for: str = ""
 
 
-class Command(NamedTuple):
-    """Effect: tell the agent of `instance` to deploy."""
+class AgentCommand(NamedTuple):
+    """Effect: tell the agent of `instance` to run `events`. Without events, it ends its work for the deployment."""
 
-    deployment: Deployment
+    spec: DeploymentSpec
     instance: str
-
-
-class StopCommand(NamedTuple):
-    """Effect: tell the agent of `instance` to end its work for a deployment."""
-
-    deployment: Deployment
-    instance: str
-
-
-class DeploymentMoved(NamedTuple):
-    """Effect: publish the new state of a deployment. `Succeeded`, `Failed` and `Stopped` are final."""
-
-    deployment: Deployment
-
-
-class TargetMoved(NamedTuple):
-    """Effect: publish the new status of an instance in a deployment."""
-
-    deployment_id: str
-    instance: str
-    status: str
-    message: str = ""
+    command_id: str
+    events: tuple[str, ...] = ()
+    ignore_failures: tuple[str, ...] = ()
 
 
 class Timer(NamedTuple):
     """Effect: set the group's timer, or cancel it if `due_ms` is 0."""
 
-    deployment_id: str
     due_ms: int
 
 
-Effect = Command | StopCommand | DeploymentMoved | TargetMoved | Timer
+def without(retirement: Retirement, instances: frozenset[str]) -> Retirement:
+    """Returns a retirement that leaves `instances` alone."""
+    kept = [each for each in retirement.instances if each not in instances]
+    return msgspec.structs.replace(retirement, instances=kept)

@@ -1,38 +1,98 @@
-"""Registers instances. Each has a credential, whose record stores the instance's deployment group.
+"""Registers instances. Each has a credential, and an entry in the catalog with its fleet and its tags.
 
-The credential's record is the only source for what an operator decides about an instance. What an agent says about
-itself is not trusted.
+Only an operator decides about fleet and tags. What an agent says about itself is not trusted.
 """
 
 from __future__ import annotations
 
-import re
+import hashlib
+import ipaddress
+import secrets
+from collections.abc import Mapping
 from pathlib import Path
 
 from sixfold.errors import UsageError
 from sixfold.files import credentials
 from sixfold.files.credentials import Principal
+from sixfold.process import Process
+from sixfold_functions.deploy import catalog
 
-_KIND = "agent"
-GROUP = "production"
-"""Default group of a new instance."""
-_GROUP_ATTRIBUTE = "deployment_group"
-_GROUP_NAME = re.compile(r"[A-Za-z0-9.@_-]{1,100}")
+KIND = "agent"
+FLEET = "production"
+"""The fleet of the instances that `sixfold up` starts."""
+_FLEET, _ADDRESS = "fleet", "address"
 
 
-def register(data_dir: Path, instance: str, group: str = "") -> tuple[Path, str]:
-    """Creates the credential of an instance if it has none, and puts the instance into `group`.
+def credential_of(data_dir: Path, instance: str, fleet: str = "", address: str = "") -> Path:
+    """Creates the credential of an instance if it has none. Returns the path of its token file.
 
-    Without `group`, the instance stays in its group; a new one joins `production`. Returns (path of the token file,
-    group). Raises UsageError for an invalid group name.
+    The credential's record keeps `fleet` and `address`, if given, for the time when the agent first connects. Raises
+    UsageError for an invalid fleet name.
     """
-    known = credentials.find(data_dir, kind=_KIND, name=instance)
-    group = group or (group_of(known) if known else "") or GROUP
-    if not _GROUP_NAME.fullmatch(group):
-        raise UsageError(f"group is {group[:120]!r}; expected 1 to 100 letters, digits or . @ _ -")
-    return credentials.create(data_dir, kind=_KIND, name=instance, attributes={_GROUP_ATTRIBUTE: group}), group
+    if fleet and not catalog.NAME.fullmatch(fleet):
+        raise UsageError(f"fleet is {fleet[:120]!r}; expected {catalog.NAMES}")
+    known = credentials.find(data_dir, kind=KIND, name=instance)
+    given = {name: value for name, value in ((_FLEET, fleet), (_ADDRESS, address)) if value}
+    attributes = {**(known.attributes if known else {}), **given}
+    return credentials.create(data_dir, kind=KIND, name=instance, attributes=attributes)
 
 
-def group_of(instance: Principal) -> str:
-    """Returns the deployment group of an instance, or an empty string if its credential has none."""
-    return instance.attributes.get(_GROUP_ATTRIBUTE, "")
+def local_credential(data_dir: Path, instance: str) -> Path:
+    """Like `credential_of`, for an instance on this machine. A new one is in the fleet `production`."""
+    fleet = "" if credentials.find(data_dir, kind=KIND, name=instance) else FLEET
+    return credential_of(data_dir, instance, fleet, loopback_address(data_dir, instance))
+
+
+def loopback_address(data_dir: Path, instance: str) -> str:
+    """Returns an address in 127.0.0.0/8 for an instance on this machine, so that all can listen on the same port."""
+    first, second, third = hashlib.sha256(f"{data_dir.resolve()}/{instance}".encode()).digest()[:3]
+    return f"127.{1 + first % 254}.{second}.{1 + third % 254}"
+
+
+async def register(
+    process: Process, instance: str, *, fleet: str = "", tags: Mapping[str, str] | None = None, launched: bool = False
+) -> Path:
+    """Registers an instance, or changes its fleet and tags. Returns the path of its token file.
+
+    Without `fleet`, the instance stays in its fleet. `launched` marks an instance that Sixfold starts and may end.
+    Raises UsageError for an invalid name or address.
+    """
+    address = (tags or {}).get(catalog.ADDRESS_TAG, "")
+    try:
+        address = address and str(ipaddress.ip_address(address))
+    except ValueError:
+        raise UsageError(f"the address is {address[:80]!r}; expected an IP address, for example 10.0.0.7") from None
+    credential = credential_of(process.data_dir, instance, fleet, address)
+    document = _changed(await _entry(process, instance), fleet, tags or {})
+    await catalog.write(process, ("instance", instance, {**document, "launched": True} if launched else document))
+    return credential
+
+
+async def enrol(process: Process, agent: Principal) -> None:
+    """Notes that an instance has an agent. An instance without an entry gets one, as its credential says."""
+    known = (await catalog.read(process, age_s_max=1.0)).all("instance").get(agent.name, {})
+    if known.get("hasAgent"):
+        return
+    document = await _entry(process, agent.name)
+    address = catalog.tag_of(document, catalog.ADDRESS_TAG) or agent.attributes.get(_ADDRESS, "")
+    fleet = document.get("fleet") or agent.attributes.get(_FLEET, "")
+    document = _changed(document, fleet, {catalog.ADDRESS_TAG: address} if address else {})
+    await catalog.write(process, ("instance", agent.name, {**document, "hasAgent": True}))
+
+
+async def deregister(process: Process, instance: str) -> None:
+    """Removes an instance from the catalog and revokes its credential. An unknown instance is no error."""
+    credentials.revoke(process.data_dir, kind=KIND, name=instance)
+    if instance in (await catalog.read(process)).all("instance"):
+        await catalog.write(process, ("instance", instance, None))
+
+
+async def _entry(process: Process, instance: str) -> catalog.Document:
+    known = (await catalog.read(process)).all("instance").get(instance)
+    return known or catalog.new_instance(instance, secrets.token_hex(5), process.clock.now())
+
+
+def _changed(document: catalog.Document, fleet: str, tags: Mapping[str, str]) -> catalog.Document:
+    merged = {each["Key"]: each.get("Value", "") for each in document["tags"]} | dict(tags)
+    changed = {**document, "tags": [{"Key": key, "Value": value} for key, value in merged.items()]}
+    return {**changed, "fleet": fleet} if fleet else changed

@@ -1,49 +1,56 @@
 """Decides which deployment of a group runs, which instance is next, and when to roll back.
 
-One deployment of a group runs at a time; the others wait in a queue. Its configuration says how many instances it
-deploys to at a time. A failure stops the deployment. If an earlier revision of the application has succeeded, a rollback
-to it runs next. An instance that joins the group gets the last good revision of each application.
+One deployment of a group runs at a time; the others wait in a queue. A deployment follows the phases of its plan
+(`plan.py`). In a phase, each instance gets one command after the other: a run of lifecycle events for its agent, or one
+for the load balancer. An instance that joins the group gets the last good revision.
 
-`decide` is a pure function over the events of `deploy.events`. `model.py` has the state and the transition tables, and
-`handlers.py` executes the effects.
+`decide` is a pure function over the events of `deploy.events`. `model.py` has the state, and `handlers.py` executes the
+effects.
 """
 
 from __future__ import annotations
 
+import itertools
+from collections import Counter
 from dataclasses import dataclass
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
+from sixfold_events import Event
 from sixfold_events.types.deploy import (
-    AgentDeregistered,
-    AgentSeen,
+    AlarmCheckRequested,
+    DeploymentAccepted,
+    DeploymentChanged,
+    DeploymentFinished,
     DeploymentPrepared,
+    DeploymentSignalled,
+    DeploymentSpec,
     DeploymentStepReported,
-    DeploymentStopRequested,
-    DeploymentTimedOut,
+    DeploymentTargetChanged,
+    DeploymentTimerFired,
+    GroupMembershipChanged,
+    Plan,
+    PreparationRequested,
+    Retirement,
+    RetirementRequested,
+    Step,
+    TrafficChangeRequested,
 )
-from sixfold_functions.deploy import appspec, model
-from sixfold_functions.deploy.model import (
-    Command,
-    Deployment,
-    DeploymentMoved,
-    Effect,
-    Group,
-    Revision,
-    StopCommand,
-    Target,
-    TargetMoved,
-    Timer,
-)
+from sixfold_functions.deploy import model
+from sixfold_functions.deploy import plan as plans
+from sixfold_functions.deploy.model import AgentCommand, Deployment, Group, Target, Timer
 
 GroupEvent = (
-    DeploymentPrepared
+    DeploymentAccepted
+    | DeploymentPrepared
+    | DeploymentSignalled
     | DeploymentStepReported
-    | DeploymentStopRequested
-    | DeploymentTimedOut
-    | AgentSeen
-    | AgentDeregistered
+    | DeploymentTimerFired
+    | GroupMembershipChanged
 )
+Effect = Event | AgentCommand | Timer
+_FAILURES_NAMED_MAX = 5
+_FAILURE_CHARS_MAX = 400
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,382 +58,542 @@ class Limits:
     """Timeouts of a rollout, in milliseconds."""
 
     answer_ms: int = 60_000
-    """Maximum time from a command, or from the end of a lifecycle event, to the agent's next report. CodeDeploy waits 5
-    minutes."""
-    silence_ms: int = 60_000
-    """An agent polls for commands while it deploys. After this long without a poll or report, it is considered dead."""
+    """An agent that has a command sends reports or heartbeats. After this long without one, it is considered dead."""
     step_ms_max: int = 3_600_000
-    """Maximum time that an agent can request for one lifecycle event; the same limit as CodeDeploy's."""
+    """Maximum duration of a lifecycle event, as in CodeDeploy. Also the longest wait for a busy instance."""
     grace_ms: int = 15_000
     """Added to the time that the agent requests, so that the agent's own timeout report arrives first."""
+    prepare_ms: int = 1_800_000
+    """Maximum time to fetch the revision and start instances."""
+    alarms_ms: int = 2_000
+    """Interval between two checks of a deployment's alarms."""
     late_ms: int = 1_000
     """If a timer fires later than this after its due time, the system was down."""
-    restart_ms: int = 30_000
-    """Time for agents to reconnect after the system was down."""
 
 
 class _Decision:
     """One call of `decide`: the new state of the group and the effects so far."""
 
-    def __init__(self, group: Group, now_ms: int, limits: Limits, known_groups: tuple[str, ...]) -> None:
+    def __init__(self, group: Group, now_ms: int, limits: Limits) -> None:
         self.group = group
         self.now_ms = now_ms
         self.limits = limits
-        self.known_groups = known_groups
         self.effects: list[Effect] = []
+        self._changed: dict[str, Deployment] = {}
+        """Deployments whose new state must be published."""
+
+    @property
+    def running(self) -> Deployment:
+        assert self.group.current is not None
+        return self.group.current
+
+    @property
+    def plan(self) -> Plan:
+        assert self.running.plan is not None
+        return self.running.plan
 
     # Events.
 
-    def prepared(self, event: DeploymentPrepared) -> None:
-        if event.deployment_id in self.group.known:
+    def accepted(self, event: DeploymentAccepted) -> None:
+        if event.spec.deployment_id in self.group.known:
             return
-        deployment = Deployment(
-            id=event.deployment_id,
-            goal=Revision(event.application, event.revision, event.artifact, event.appspec),
-            creator=event.creator,
-            created_ms=self.now_ms,
-            ignore_stop_failures=event.ignore_application_stop_failures,
-            config=event.config,
-        )
-        self._enter(deployment)
+        deployment = self._new(event.spec)
         if event.problem:
-            self._end(deployment, "refuse", event.problem)
-            self._dequeue(deployment)
+            self._finished(deployment, model.FAILED, "INVALID_REVISION", event.problem)
+        elif len(self.group.queue) >= model.QUEUE_MAX:
+            reason = f"{model.QUEUE_MAX} deployments already wait in this group; stop some, or try again later"
+            self._finished(deployment, model.FAILED, "THROTTLED", reason)
+        else:
+            ahead = self.group.current
+            reason = f"waits until {ahead.id} ends, because a group has one deployment at a time" if ahead else ""
+            self._changed[deployment.id] = deployment = replace(deployment, reason=reason)
+            self.group = replace(self.group, queue=(*self.group.queue, deployment))
 
-    def stop_requested(self, event: DeploymentStopRequested) -> None:
-        if event.deployment_id not in self.group.known:  # its request is still being validated
-            self._remember(event.deployment_id)
+    def prepared(self, event: DeploymentPrepared) -> None:
+        if event.deployment_id in self.group.abandoned:
+            self.group = replace(self.group, abandoned=_less(self.group.abandoned, event.deployment_id))
+            if event.plan:
+                self._retire(event.plan, event.plan.after_failure)
+        elif self._is_running(event.deployment_id) and self.running.plan is None:
+            if event.plan is None:
+                status = model.STOPPED if event.error_code == "ALARM_ACTIVE" else model.FAILED
+                self._end(status, event.error_code, event.problem)
+                return
+            self._set(spec=replace(self.running.spec, artifact=event.artifact))
+            self._begin(event.plan)
+
+    def signalled(self, event: DeploymentSignalled) -> None:
+        queued = next((each for each in self.group.queue if each.id == event.deployment_id), None)
+        if queued and event.signal == "stop":
+            self.group = replace(self.group, queue=tuple(each for each in self.group.queue if each is not queued))
+            self._finished(queued, model.STOPPED, "MANUAL_STOP", event.reason)
+        if not self._is_running(event.deployment_id):
             return
-        waiting = next((each for each in self.group.queue if each.id == event.deployment_id), None)
-        if waiting is not None:
-            self._dequeue(waiting)
-            self._end(waiting, "stop", event.reason)
-        deployment = self._running(event.deployment_id)
-        if deployment is not None:
-            self._stop(deployment, "stop", event.reason, rollback=event.rollback and not deployment.is_repair)
+        match event.signal, self.running.status:
+            case "stop", _:
+                wanted = "DEPLOYMENT_STOP_ON_REQUEST" if event.rollback is None else event.rollback
+                self._abort(model.STOPPED, "MANUAL_STOP", event.reason, rollback=wanted)
+            case "alarm", _:
+                self._abort(model.STOPPED, "ALARM_ACTIVE", event.reason, rollback="DEPLOYMENT_STOP_ON_ALARM")
+            case "pause" | "resume", _:
+                self._announce(paused=event.signal == "pause")
+            case ("switch", model.READY) | ("finish", model.BAKING):
+                self._announce(paused=False)
+                self._next_phase()
 
     def reported(self, event: DeploymentStepReported) -> None:
-        deployment = self._running(event.deployment_id)
-        target = _target_of(deployment, event.instance)
-        if deployment is None or target is None:
+        instance, step = event.instance, event.step
+        target = self.running.targets.get(instance) if self._is_running(event.deployment_id) else None
+        if target is None or event.command_id != self.running.command_id(instance):
             return  # late, repeated, or from another instance
-        if event.lifecycle_event not in appspec.IN_PLACE_NAMES:
-            return
-        step, done = appspec.IN_PLACE_NAMES.index(event.lifecycle_event), event.status != "InProgress"
-        if step < target.step or (event.status != "Failed" and (step, done) not in _next_reports(target)):
-            return  # a repeated report, which must not extend the deadline, or one that skips a lifecycle event
-        if event.status == "Failed":
-            said = f": {event.message}" if event.message else ""
-            self._target_ended(deployment, target, "fail", f"{event.lifecycle_event} failed{said}")
-        elif event.status in ("Succeeded", "Skipped") and step == len(appspec.IN_PLACE_NAMES) - 1:
-            self._target_ended(deployment, target, "succeed", "")
+        expected = self.running.current_phase.events[target.position]
+        due_ms = self.now_ms + self.limits.answer_ms
+        if step is None:
+            self._put(instance, replace(target, due_ms=max(target.due_ms, due_ms)))
+            if event.waits_for:
+                self._tell(instance, message=f"waits until {event.waits_for} has ended on this instance")
+        elif step.status == model.FAILED:
+            self._step_failed(instance, replace(step, lifecycle_event=expected))
+        elif step.lifecycle_event != expected or (step.status == model.IN_PROGRESS and target.begun):
+            return  # a repeated report, which must not extend the deadline, or one that leaves out a lifecycle event
+        elif step.status == model.IN_PROGRESS:
+            limit_ms = self.now_ms + max(0, min(event.budget_ms, self.limits.step_ms_max)) + self.limits.grace_ms
+            self._put(instance, replace(target, begun=True, due_ms=due_ms, limit_ms=limit_ms))
+            self._tell(instance, step=step)
         else:
-            claimed_ms = max(0, min(event.budget_ms, self.limits.step_ms_max)) + self.limits.grace_ms
-            wait_ms = self.limits.answer_ms if done else claimed_ms
-            target = replace(target, step=step, done=done, heard_ms=self.now_ms, due_ms=self.now_ms + wait_ms)
-            self._update(deployment, target)
+            self._tell(instance, step=step)
+            if target.position + 1 < target.first + len(self._events_from(target.first)):
+                following = Target(first=target.first, position=target.position + 1, due_ms=due_ms, limit_ms=due_ms)
+                self._put(instance, following)
+            else:
+                self._command(instance, target.position + 1)
 
-    def due(self, event: DeploymentTimedOut) -> None:
+    def timer_fired(self, event: DeploymentTimerFired) -> None:
         self.group = replace(self.group, armed_ms=0)
-        deployment = self._running(event.deployment_id)
-        if deployment is None:
+        if self.group.current is None:
             return
+        running = self.running.id
         if self.now_ms > event.due_at_ms + self.limits.late_ms:
             # The agents could not report while the system was down, so extend their deadlines.
-            not_before_ms = self.now_ms + self.limits.restart_ms
-            targets = tuple(replace(each, not_before_ms=not_before_ms) for each in deployment.targets)
-            self._set(replace(deployment, targets=targets))
-        while (deployment := self._running(event.deployment_id)) is not None:
-            late = next((each for each in deployment.targets if self.now_ms >= self._deadline_ms(each)), None)
-            if late is None:
-                break
-            self._lost(deployment, late)
-
-    def _lost(self, deployment: Deployment, target: Target) -> None:
-        at = appspec.IN_PLACE_NAMES[target.step] if target.step >= 0 else "the command"
-        silent_s = (self.now_ms - target.heard_ms) // 1000
-        self.effects.append(StopCommand(deployment, target.instance))
-        self._target_ended(
-            deployment,
-            target,
-            "fail",
-            f"no report in time after {at}; last contact was {silent_s} s ago. Check that its agent is running, or "
-            f"remove a dead instance from the group with `sixfold deploy forget {target.instance}`",
-        )
-
-    def seen(self, event: AgentSeen) -> None:
-        if event.instance not in self.group.instances:
-            self.group = replace(self.group, instances=tuple(sorted({*self.group.instances, event.instance})))
-            self._bring_up_to_date(event.instance)
-        deployment = self.group.current
-        if deployment and (target := _target_of(deployment, event.instance)):
-            self._update(deployment, replace(target, heard_ms=self.now_ms))
-
-    def _bring_up_to_date(self, instance: str) -> None:
-        """Deploys the last good revision of each application to an instance that joined the group."""
-        for application, good in self.group.last_good.items():
-            join = Deployment(
-                id=f"{instance}-{application}-{self.now_ms}",
-                goal=good,
-                creator=f"{model.JOIN}{instance}",
-                created_ms=self.now_ms,
-                only=(instance,),
-                ignore_stop_failures=True,
+            later_ms = self.now_ms + self.limits.answer_ms // 2
+            targets = {
+                name: replace(each, due_ms=max(each.due_ms, later_ms), limit_ms=max(each.limit_ms, later_ms))
+                for name, each in self.running.targets.items()
+            }
+            self._set(targets=targets)
+        for instance, target in self.running.targets.items():
+            if self._is_running(running) and self.now_ms >= min(target.due_ms, target.limit_ms):
+                self._lost(instance, target)
+        if self._is_running(running) and 0 < self.running.alarms_at_ms <= self.now_ms:
+            self._set(alarms_at_ms=self.now_ms + self.limits.alarms_ms)
+            check = AlarmCheckRequested(
+                group_id=self.group.id,
+                deployment_id=running,
+                alarms=self.plan.alarms,
+                ignore_errors=self.plan.ignore_alarm_errors,
             )
-            if join.id not in self.group.known:
-                self._enter(join)
+            self.effects.append(check)
 
-    def forgotten(self, event: AgentDeregistered) -> None:
-        kept = tuple(each for each in self.group.instances if each != event.instance)
-        self.group = replace(self.group, instances=kept)
-        deployment = self.group.current
-        if deployment is None:
+    def _lost(self, instance: str, target: Target) -> None:
+        name = self.running.current_phase.events[target.position]
+        advice = (
+            "Check that the function deploy.traffic is running"
+            if name in model.TRAFFIC
+            else f"Check that its agent is running, or remove a dead instance with `sixfold deploy forget {instance}`"
+        )
+        if not self.running.current_phase.ignore_agent_failures:  # the next command must not be stopped too
+            self._stop_agent(instance)
+        message = f"no report in time. {advice}"
+        self._step_failed(instance, Step(lifecycle_event=name, status=model.FAILED, message=message))
+
+    def membership_changed(self, event: GroupMembershipChanged) -> None:
+        instance = event.instance
+        status = self.group.current.statuses.get(instance) if self.group.current else None
+        joined = _less(self.group.joined, instance)
+        if event.joined:
+            waits = status in (None, model.FAILED, model.SKIPPED) and event.at_ms >= self.group.last_good_ms
+            self.group = replace(self.group, joined=(*joined, instance) if waits else joined)
             return
-        if event.instance in deployment.waiting:
-            waiting = tuple(each for each in deployment.waiting if each != event.instance)
-            self._set(replace(deployment, waiting=waiting))
-            self.effects.append(TargetMoved(deployment.id, event.instance, model.SKIPPED, "removed from the group"))
-        elif target := _target_of(deployment, event.instance):
-            self.effects.append(StopCommand(deployment, event.instance))
-            self._target_ended(deployment, target, "fail", "removed from the group")
+        self.group = replace(self.group, joined=joined, unhealthy=self.group.unhealthy - {instance})
+        if status == model.IN_PROGRESS:
+            self._stop_agent(instance)
+            self._target_failed(instance, "removed from the group")
+        elif status == model.PENDING and not self.plan.labels:
+            self._move(instance, model.SKIPPED, message="removed from the group")
 
     # Decisions.
 
     def go_on(self) -> None:
-        """Starts deployments, commands instances and sets the timer until nothing is left to do now."""
-        while True:
-            deployment = self.group.current
-            if deployment is None:
-                if not self.group.queue:
-                    break
-                self._begin(self.group.queue[0])
-            elif deployment.waiting and len(deployment.targets) < deployment.at_once:
-                self._command(deployment)
-            elif not deployment.targets:
-                self._rolled_out(deployment)
+        """Starts deployments, commands instances and ends waits until nothing is left to do now."""
+        while self._go_one_step():
+            pass
+
+    def _go_one_step(self) -> bool:
+        deployment = self.group.current
+        if deployment is None:
+            return self._take_next()
+        if deployment.wait_until_ms:
+            return self._end_wait()
+        phase = deployment.current_phase
+        down = len(deployment.targets) + (0 if model.is_repair(deployment.spec) else len(deployment.failures))
+        if deployment.taken < len(phase.instances):
+            instance = phase.instances[deployment.taken]
+            if deployment.statuses[instance] in model.TARGET_ENDED:
+                self._set(taken=deployment.taken + 1)
+            elif down < phase.down_max and not deployment.paused:
+                self._set(taken=deployment.taken + 1)
+                self._move(instance, model.IN_PROGRESS)
+                self._command(instance, 0)
+            elif deployment.targets or deployment.paused:
+                return False
             else:
-                break
-        self._arm()
+                self._fail()
+        elif deployment.targets or deployment.paused:
+            return False
+        elif phase.wait_ms:
+            self._announce(status=phase.wait_status, wait_until_ms=self.now_ms + phase.wait_ms)
+        else:
+            self._next_phase()
+        return True
+
+    def _take_next(self) -> bool:
+        """Makes the next deployment the current one. Returns whether there is one."""
+        good, joined = self.group.last_good, self.group.joined
+        if self.group.queue:
+            deployment, *queue = self.group.queue
+            self.group = replace(self.group, queue=tuple(queue))
+        elif good and joined:
+            seed = f"{self.group.id}/{self.group.known[-1]}/{model.JOIN}"
+            deployment = self._new(_repair(good, model.deployment_id_of(seed), model.JOIN, list(joined)))
+            self.group = replace(self.group, joined=())
+        else:
+            return False
+        self.group = replace(self.group, current=deployment)
+        self._announce(status=model.CREATED, reason="", wait_until_ms=self.now_ms + self.limits.prepare_ms)
+        if deployment.plan:
+            self._begin(deployment.plan)
+        else:
+            self.effects.append(PreparationRequested(group_id=self.group.id, spec=deployment.spec))
+        return True
+
+    def _end_wait(self) -> bool:
+        """Ends the preparation or the phase's wait if its time is over. Returns whether it was."""
+        deployment = self.running
+        if self.now_ms < deployment.wait_until_ms or (deployment.paused and deployment.plan):
+            return False
+        if deployment.plan is None:
+            reason = "it was not prepared in time; check that the function deploy.task is running"
+            self._abort(model.FAILED, "TIMEOUT", reason, rollback=False)
+        elif deployment.status == model.READY:
+            self._abort(model.STOPPED, "TIMEOUT", "nobody switched the traffic in time", rollback=False)
+        else:
+            self._next_phase()
+        return True
+
+    def _begin(self, plan: Plan) -> None:
+        unhealthy = self.group.unhealthy
+        phases = [
+            replace(each, instances=sorted(each.instances, key=lambda name: name not in unhealthy))
+            for each in plan.phases
+        ]
+        planned: dict[str, list[str]] = {}
+        for phase in phases:
+            for instance in phase.instances:
+                planned.setdefault(instance, []).extend(phase.events)
+        if not self.running.spec.only:
+            self.group = replace(self.group, joined=tuple(each for each in self.group.joined if each not in planned))
+        self._announce(
+            status=model.IN_PROGRESS,
+            plan=replace(plan, phases=phases),
+            statuses=dict.fromkeys(planned, model.PENDING),
+            alarms_at_ms=self.now_ms + self.limits.alarms_ms if plan.alarms else 0,
+        )
+        for instance, events in planned.items():
+            self._tell(instance, label=plan.labels.get(instance, ""), planned=events)
+        self._enter_phase(0)
+
+    def _next_phase(self) -> None:
+        deployment = self.running
+        if deployment.phase + 1 < len(self.plan.phases):
+            self._announce(status=model.IN_PROGRESS)
+            self._enter_phase(deployment.phase + 1)
+        elif deployment.failures and model.is_repair(deployment.spec):
+            self._fail()
+        elif model.SUCCEEDED not in deployment.statuses.values():
+            reason = "all instances were removed from the group during the deployment"
+            self._abort(model.FAILED, "NO_INSTANCES", reason, rollback=False)
+        else:
+            if not model.is_repair(deployment.spec):
+                self.group = replace(self.group, last_good=deployment.spec, last_good_ms=deployment.created_ms)
+            self._retire(self.plan, self.plan.after_success)
+            self._end(model.SUCCEEDED, "", _named(deployment.failures))
+
+    def _enter_phase(self, index: int) -> None:
+        self._set(phase=index, taken=0, wait_until_ms=0)
+        self.effects.extend(
+            TrafficChangeRequested(balancer=self.plan.balancer, instance=instance, action="weigh", weight=weight)
+            for instance, weight in self.running.current_phase.weights.items()
+        )
+
+    def _events_from(self, first: int) -> tuple[str, ...]:
+        """Returns the lifecycle events of the command that begins at a position of the current phase."""
+        rest = self.running.current_phase.events[first:]
+        return tuple(itertools.takewhile(lambda name: name not in model.TRAFFIC, rest)) or tuple(rest[:1])
+
+    def _command(self, instance: str, first: int) -> None:
+        """Gives an instance the command that begins at position `first`, or ends its part in the phase."""
+        phase, spec, events = self.running.current_phase, self.running.spec, self._events_from(first)
+        if not events:
+            self._put(instance, None)
+            again = any(instance in each.instances for each in self.plan.phases[self.running.phase + 1 :])
+            self._move(instance, model.READY if again else model.SUCCEEDED)
+            return
+        limit_ms = self.now_ms + self.limits.step_ms_max
+        due_ms = limit_ms if events[0] in model.TRAFFIC else self.now_ms + self.limits.answer_ms
+        self._put(instance, Target(first=first, position=first, due_ms=due_ms, limit_ms=limit_ms))
+        command_id = self.running.command_id(instance)
+        if events[0] not in model.TRAFFIC:
+            old = model.OLD_SCRIPTS if spec.ignore_application_stop_failures else ()
+            ignored = events if phase.ignore_agent_failures else old
+            self.effects.append(AgentCommand(spec, instance, command_id, events, ignored))
+            return
+        change = TrafficChangeRequested(
+            balancer=self.plan.balancer,
+            instance=instance,
+            action=model.TRAFFIC[events[0]],
+            weight=phase.weights.get(instance, model.WEIGHT),
+            up_min=phase.up_min,
+            group_id=self.group.id,
+            deployment_id=spec.deployment_id,
+            command_id=command_id,
+        )
+        self.effects.append(change)
+        self._tell(instance, step=Step(lifecycle_event=events[0], status=model.IN_PROGRESS, started_at_ms=self.now_ms))
+
+    def _step_failed(self, instance: str, step: Step) -> None:
+        first = self.running.targets[instance].first
+        if self.running.current_phase.ignore_agent_failures and step.lifecycle_event not in model.TRAFFIC:
+            self._tell(instance, step=step)
+            self._command(instance, first + len(self._events_from(first)))
+        else:
+            self._target_failed(instance, f"{step.lifecycle_event} failed: {step.message}".rstrip(": "), step)
+
+    def _target_failed(self, instance: str, message: str, step: Step | None = None) -> None:
+        self._put(instance, None)
+        self._move(instance, model.FAILED, message=message, step=step)
+        self._set(failures=(*self.running.failures, f"{instance}: {message[:_FAILURE_CHARS_MAX]}"))
+        # An original instance that cannot be taken out would keep serving the old revision beside the new one.
+        stays = self.plan.labels.get(instance) == "Blue" and not model.is_repair(self.running.spec)
+        if stays or len(self.running.failures) > self.running.current_phase.failures_max:
+            self._fail()
+
+    def _fail(self) -> None:
+        self._abort(model.FAILED, "HEALTH_CONSTRAINTS", _named(self.running.failures), rollback="DEPLOYMENT_FAILURE")
+
+    def _abort(self, status: str, code: str, reason: str, *, rollback: bool | str) -> None:
+        """Ends the running deployment early. `rollback` says whether to roll back, or names the event that does."""
+        deployment = self.running
+        if deployment.plan is None:
+            self.group = replace(self.group, abandoned=(*self.group.abandoned, deployment.id)[-model.KNOWN_MAX :])
+            self._end(status, code, reason)
+            return
+        for instance, before in deployment.statuses.items():
+            if before == model.IN_PROGRESS:
+                self._stop_agent(instance)
+                why = reason if status == model.STOPPED else "stopped, because another instance failed"
+                self._move(instance, model.FAILED, message=why)
+            elif before not in model.TARGET_ENDED:
+                self._move(instance, model.SKIPPED)
+        wanted = rollback in deployment.plan.rollback_on if isinstance(rollback, str) else rollback
+        self._end(status, code, reason + self._roll_back(wanted=wanted))
+
+    def _roll_back(self, *, wanted: bool) -> str:
+        """Queues the rollback of the running deployment, if it has one. Returns a sentence to add to the reason."""
+        deployment, plan, good = self.running, self.plan, self.group.last_good
+        touched = [name for name, status in deployment.statuses.items() if status != model.SKIPPED]
+        undo_id, creator = model.deployment_id_of(f"{deployment.id}/rollback"), model.ROLLBACK + deployment.id
+        if model.is_repair(deployment.spec):
+            # Instances that may still have traffic must not be ended.
+            serving = frozenset(name for name, status in deployment.statuses.items() if status != model.SUCCEEDED)
+            self._retire(plan, plan.after_failure and model.without(plan.after_failure, serving))
+            return ""
+        if plan.labels and deployment.phase == 0:
+            self._retire(plan, plan.after_failure)
+            return ". The new instances had no traffic"
+        if plan.labels:  # always, or two revisions would share the traffic for ever
+            spec = _repair(good or deployment.spec, undo_id, creator, touched)
+            undo = replace(self._new(spec), plan=plans.switch_back(plan, deployment.statuses))
+            said = f". Deployment {undo_id} moves the traffic back"
+        elif not (wanted and touched):
+            return ""
+        elif good is None:
+            return ". No rollback: no revision has succeeded in this group yet"
+        else:
+            undo = self._new(replace(_repair(good, undo_id, creator, touched), config=deployment.spec.config))
+            said = f". Rolling back to {good.revision} by deployment {undo_id}"
+        self._set(rollback_id=undo_id)
+        self.group = replace(self.group, queue=(undo, *self.group.queue))
+        return said
 
     def give_up(self, reason: str) -> None:
-        """Fails the running and the queued deployments without a command to any instance."""
-        while deployment := self.group.current or next(iter(self.group.queue), None):
-            if deployment is not self.group.current:
-                self.group = replace(self.group, queue=self.group.queue[1:])
-                self._end(deployment, "refuse", reason)
-                continue
-            self.effects += [
-                TargetMoved(deployment.id, each.instance, model.FAILED, reason) for each in deployment.targets
-            ]
-            self.effects.extend(TargetMoved(deployment.id, each, model.SKIPPED) for each in deployment.waiting)
-            self._end(replace(deployment, targets=(), waiting=()), "fail", "; ".join((*deployment.failures, reason)))
-        self._arm()
-
-    def _begin(self, deployment: Deployment) -> None:
-        self.group = replace(self.group, queue=self.group.queue[1:])
-        wanted = deployment.only or self.group.instances
-        waiting = tuple(each for each in wanted if each in self.group.instances)
-        if not waiting:
-            known = ", ".join(self.known_groups) or "none"
-            reason = (
-                f"NO_INSTANCES: group {self.group.name!r} has no instances; groups with instances: {known}. "
-                "Add an instance with `sixfold deploy register` and start its agent"
-            )
-            self._end(deployment, "refuse", reason)
-            return
-        at_once = model.in_progress_max(deployment.config, len(waiting))
-        if not at_once and not deployment.is_repair:
-            reason = (
-                f"HEALTH_CONSTRAINTS: the configuration {deployment.config} keeps all {len(waiting)} instances in "
-                "service; choose a smaller number"
-            )
-            self._end(deployment, "refuse", reason)
-            return
-        if deployment.creator.startswith(model.JOIN):  # a newer revision may have succeeded meanwhile
-            deployment = replace(deployment, goal=self.group.last_good[deployment.goal.application])
-        status = model.moved(model.DEPLOYMENT, deployment.status, "begin")
-        deployment = replace(deployment, status=status, waiting=waiting, at_once=max(1, at_once))
-        self._set(deployment)
-        self.effects.append(DeploymentMoved(deployment))
-        self.effects.extend(TargetMoved(deployment.id, each, model.PENDING) for each in waiting)
-
-    def _command(self, deployment: Deployment) -> None:
-        instance, *waiting = deployment.waiting
-        target = Target(instance=instance, heard_ms=self.now_ms, due_ms=self.now_ms + self.limits.answer_ms)
-        self._set(replace(deployment, waiting=tuple(waiting), targets=(*deployment.targets, target)))
-        self.effects.append(Command(deployment, instance))
-        status = model.moved(model.TARGET, model.PENDING, "command")
-        self.effects.append(TargetMoved(deployment.id, instance, status))
-
-    def _target_ended(self, deployment: Deployment, target: Target, how: str, message: str) -> None:
-        status = model.moved(model.TARGET, model.IN_PROGRESS, how)
-        self.effects.append(TargetMoved(deployment.id, target.instance, status, message))
-        targets = tuple(each for each in deployment.targets if each.instance != target.instance)
-        deployment = replace(deployment, targets=targets, touched=(*deployment.touched, target.instance))
-        if how == "succeed":
-            self._set(deployment)
-            return
-        failures = (*deployment.failures, f"{target.instance}: {message}")
-        deployment = replace(deployment, failures=failures)
-        self._set(deployment)
-        if not deployment.is_repair:
-            self._stop(deployment, "fail", "; ".join(failures), rollback=True)
-        # A rollback continues: an instance that keeps the bad revision is worse than one more failure.
-
-    def _stop(self, deployment: Deployment, how: str, reason: str, *, rollback: bool) -> None:
-        """Ends a running deployment before all its instances had their turn."""
-        why = reason if how == "stop" else "stopped, because another instance failed"
-        for each in deployment.targets:
-            self.effects.append(StopCommand(deployment, each.instance))
-            self.effects.append(TargetMoved(deployment.id, each.instance, model.FAILED, why))
-        touched = (*deployment.touched, *(each.instance for each in deployment.targets))
-        skipped = model.moved(model.TARGET, model.PENDING, "skip")
-        self.effects.extend(TargetMoved(deployment.id, each, skipped) for each in deployment.waiting)
-        deployment = replace(deployment, targets=(), waiting=(), touched=touched)
-        if not rollback:
-            self._end(deployment, how, reason)
-            return
-        good = self.group.last_good.get(deployment.goal.application)
-        if good is None:
-            self._end(
-                deployment,
-                how,
-                f"{reason}. No rollback: no revision of {deployment.goal.application} "
-                f"has succeeded in {self.group.name} yet",
-            )
-            return
-        undo = Deployment(
-            id=f"{deployment.id}-rollback",
-            goal=good,
-            creator=f"{model.ROLLBACK}{deployment.id}",
-            created_ms=self.now_ms,
-            only=deployment.touched,
-            ignore_stop_failures=True,
-            config=deployment.config,
-        )
-        self._end(
-            replace(deployment, rollback_id=undo.id),
-            how,
-            f"{reason}. Rolling back to {good.revision} by deployment {undo.id}",
-        )
-        self._enter(undo, first=True)
-
-    def _rolled_out(self, deployment: Deployment) -> None:
-        if deployment.failures:
-            self._end(deployment, "fail", "; ".join(deployment.failures))
-        elif not deployment.touched:
-            self._end(
-                deployment, "fail", "NO_INSTANCES: all instances were removed from the group during the deployment"
-            )
-        else:
-            if not deployment.is_repair:
-                good = {**self.group.last_good, deployment.goal.application: deployment.goal}
-                self.group = replace(self.group, last_good=good)
-            self._end(deployment, "succeed", "")
-
-    def _enter(self, deployment: Deployment, *, first: bool = False) -> None:
-        queue = (deployment, *self.group.queue) if first else (*self.group.queue, deployment)
-        self.group = replace(self.group, queue=queue)
-        self._remember(deployment.id)
-        self.effects.append(DeploymentMoved(deployment))
-
-    def _remember(self, deployment_id: str) -> None:
-        """A later request with this id has no effect."""
-        self.group = replace(self.group, known=(*self.group.known, deployment_id)[-model.KNOWN_MAX :])
-
-    def _dequeue(self, deployment: Deployment) -> None:
-        self.group = replace(self.group, queue=tuple(each for each in self.group.queue if each.id != deployment.id))
-
-    def _end(self, deployment: Deployment, how: str, reason: str) -> None:
-        status = model.moved(model.DEPLOYMENT, deployment.status, how)
-        ended = replace(deployment, status=status, reason=reason)
-        if self.group.current and self.group.current.id == deployment.id:
-            self.group = replace(self.group, current=None)
-        self.effects.append(DeploymentMoved(ended))
-
-    # Helpers.
-
-    def _running(self, deployment_id: str) -> Deployment | None:
-        current = self.group.current
-        return current if current is not None and current.id == deployment_id else None
-
-    def _set(self, deployment: Deployment) -> None:
-        self.group = replace(self.group, current=deployment)
-
-    def _update(self, deployment: Deployment, target: Target) -> None:
-        targets = tuple(target if each.instance == target.instance else each for each in deployment.targets)
-        self._set(replace(deployment, targets=targets))
-
-    def _deadline_ms(self, target: Target) -> int:
-        return max(target.not_before_ms, min(target.due_ms, target.heard_ms + self.limits.silence_ms))
-
-    def _arm(self) -> None:
-        """Sets the group's timer if none is set, or if it would fire after the deadline. Each group has one timer.
-
-        Reports of the agent extend the deadline. If the timer fires before the extended deadline, it is set again.
-        """
+        """Fails the running deployment without a command to any instance."""
         deployment = self.group.current
-        if deployment is None or not deployment.targets:
-            if self.group.armed_ms:
-                self.group = replace(self.group, armed_ms=0)
-                self.effects.append(Timer("", 0))
-            return
-        due_ms = min(map(self._deadline_ms, deployment.targets))
-        if not self.group.armed_ms or due_ms < self.group.armed_ms or deployment.id != self.group.armed_for:
-            self.group = replace(self.group, armed_ms=due_ms, armed_for=deployment.id)
-            self.effects.append(Timer(deployment.id, due_ms))
+        if deployment is not None:
+            for instance, status in deployment.statuses.items():
+                if status not in model.TARGET_ENDED:
+                    self._move(instance, model.FAILED if status == model.IN_PROGRESS else model.SKIPPED)
+            self._end(model.FAILED, "INTERNAL_ERROR", reason)
+
+    def _retire(self, plan: Plan, retirement: Retirement | None) -> None:
+        if retirement is not None:
+            self.group = replace(self.group, unhealthy=self.group.unhealthy.difference(retirement.instances))
+            event = RetirementRequested(group_id=self.group.id, balancer=plan.balancer, retirement=retirement)
+            self.effects.append(event)
+
+    def _stop_agent(self, instance: str) -> None:
+        self.effects.append(AgentCommand(self.running.spec, instance, f"{self.running.id}/{instance}/stop"))
+
+    # Changes of the state.
+
+    def _is_running(self, deployment_id: str) -> bool:
+        return self.group.current is not None and self.group.current.id == deployment_id
+
+    def _new(self, spec: DeploymentSpec) -> Deployment:
+        """Creates a deployment. A later request with its id has no effect."""
+        self.group = replace(self.group, known=(*self.group.known, spec.deployment_id)[-model.KNOWN_MAX :])
+        return Deployment(spec=spec, created_ms=self.now_ms, status=model.QUEUED)
+
+    def _set(self, **fields: object) -> None:
+        before = self.running
+        self.group = replace(self.group, current=replace(before, **fields))
+        assert self.running.status in (before.status, *model.NEXT[before.status])
+        if before.id in self._changed:
+            self._changed[before.id] = self.running
+
+    def _announce(self, **fields: object) -> None:
+        self._changed[self.running.id] = self.running
+        self._set(**fields)
+
+    def _end(self, status: str, code: str, reason: str) -> None:
+        self._finished(self.running, status, code, reason)
+        self.group = replace(self.group, current=None)
+
+    def _finished(self, deployment: Deployment, status: str, code: str, reason: str) -> None:
+        assert status in model.NEXT[deployment.status]
+        self._changed[deployment.id] = replace(deployment, status=status, error_code=code, reason=reason, paused=False)
+
+    def _put(self, instance: str, target: Target | None) -> None:
+        targets = dict(self.running.targets)
+        if target is None:
+            del targets[instance]
+        else:
+            targets[instance] = target
+        self._set(targets=targets)
+
+    def _move(self, instance: str, status: str, *, message: str = "", step: Step | None = None) -> None:
+        self._announce(statuses={**self.running.statuses, instance: status})
+        self._tell(instance, message=message, step=step)
+        unhealthy = self.group.unhealthy
+        if status == model.FAILED:
+            self.group = replace(self.group, unhealthy=unhealthy | {instance})
+        elif status == model.SUCCEEDED and instance in unhealthy:
+            self.group = replace(self.group, unhealthy=unhealthy - {instance})
+
+    def _tell(self, instance: str, **fields: object) -> None:
+        event = DeploymentTargetChanged(
+            deployment_id=self.running.id,
+            instance=instance,
+            status=self.running.statuses[instance],
+            changed_at_ms=self.now_ms,
+        )
+        self.effects.append(replace(event, **fields))
+
+    def result(self) -> tuple[Group, list[Effect]]:
+        """Publishes the changed deployments and sets the timer. Returns the new state and all effects."""
+        for deployment in self._changed.values():
+            self.effects += _events_of(deployment, self.group.id, self.now_ms)
+        # Reports extend deadlines. The timer then fires too early and is set again, which is rarer than a report.
+        due_ms, armed_ms = _next_deadline_ms(self.group.current), self.group.armed_ms
+        if due_ms != armed_ms and (not armed_ms or due_ms < armed_ms):
+            self.group = replace(self.group, armed_ms=due_ms)
+            self.effects.append(Timer(due_ms))
+        return self.group, self.effects
 
 
-def _target_of(deployment: Deployment | None, instance: str) -> Target | None:
-    """Returns the progress of `instance` if the deployment is working on it."""
-    return next((each for each in deployment.targets if each.instance == instance), None) if deployment else None
+def _next_deadline_ms(deployment: Deployment | None) -> int:
+    """Returns when a deployment must be looked at without an event; 0 for never."""
+    if deployment is None:
+        return 0
+    times = [min(each.due_ms, each.limit_ms) for each in deployment.targets.values()]
+    times += [deployment.alarms_at_ms, 0 if deployment.paused and deployment.plan else deployment.wait_until_ms]
+    return min(filter(None, times), default=0)
 
 
-def _next_reports(target: Target) -> tuple[tuple[int, bool], ...]:
-    """Returns the reports that the agent may send next, as (index of the lifecycle event, whether it has ended).
+def _events_of(deployment: Deployment, group_id: str, now_ms: int) -> list[Event]:
+    fields, plan = asdict(deployment.spec), deployment.plan
+    del fields["only"]
+    changed = DeploymentChanged(
+        **{**fields, "config": plan.config if plan else deployment.spec.config},
+        group_id=group_id,
+        status=deployment.status,
+        paused=deployment.paused,
+        reason=deployment.reason,
+        error_code=deployment.error_code,
+        rollback_id=deployment.rollback_id,
+        targets=dict(Counter(deployment.statuses.values())),
+        blue_green=bool(plan and plan.labels),
+        created_at_ms=deployment.created_ms,
+        changed_at_ms=now_ms,
+    )
+    if deployment.status not in model.ENDED:
+        return [changed]
+    return [
+        changed,
+        DeploymentFinished(**{name: getattr(changed, name) for name in DeploymentFinished.__struct_fields__}),
+    ]
 
-    Reports of a failure are not included; they are always possible.
-    """
-    if target.step >= 0 and not target.done:
-        return ((target.step, True),)
-    return (target.step + 1, False), (target.step + 1, True)
+
+def _repair(good: DeploymentSpec, deployment_id: str, creator: str, only: list[str]) -> DeploymentSpec:
+    return replace(
+        good, deployment_id=deployment_id, creator=creator, only=only, config="", ignore_application_stop_failures=True
+    )
 
 
-def decide(
-    group: Group, event: GroupEvent, now_ms: int, limits: Limits, known_groups: tuple[str, ...] = ()
-) -> tuple[Group, list[Effect]]:
+def _named(failures: tuple[str, ...]) -> str:
+    more = len(failures) - _FAILURES_NAMED_MAX
+    return "; ".join(failures[:_FAILURES_NAMED_MAX]) + (f"; {more} more instances failed" if more > 0 else "")
+
+
+def _less(names: tuple[str, ...], name: str) -> tuple[str, ...]:
+    return tuple(each for each in names if each != name)
+
+
+def decide(group: Group, event: GroupEvent, now_ms: int, limits: Limits) -> tuple[Group, list[Effect]]:
     """Applies `event` to the group. Returns the new state and the effects to execute.
 
-    Repeated and late events change nothing and have no effects. `known_groups` is only used in an error message.
+    Repeated and late events change nothing and have no effects.
     """
-    decision = _Decision(group, now_ms, limits, known_groups)
-    _take_in(decision, event)
-    decision.go_on()
-    return decision.group, decision.effects
-
-
-def give_up(group: Group, event: GroupEvent, now_ms: int, limits: Limits, reason: str) -> tuple[Group, list[Effect]]:
-    """Like `decide`, but fails all running and queued deployments with `reason`.
-
-    For use when no command can be sent to an instance.
-    """
-    decision = _Decision(group, now_ms, limits, ())
-    _take_in(decision, event)
-    decision.give_up(reason)
-    return decision.group, decision.effects
-
-
-def _take_in(decision: _Decision, event: GroupEvent) -> None:
+    decision = _Decision(group, now_ms, limits)
     match event:
+        case DeploymentAccepted():
+            decision.accepted(event)
         case DeploymentPrepared():
             decision.prepared(event)
+        case DeploymentSignalled():
+            decision.signalled(event)
         case DeploymentStepReported():
             decision.reported(event)
-        case DeploymentStopRequested():
-            decision.stop_requested(event)
-        case DeploymentTimedOut():
-            decision.due(event)
-        case AgentSeen():
-            decision.seen(event)
-        case AgentDeregistered():
-            decision.forgotten(event)
+        case DeploymentTimerFired():
+            decision.timer_fired(event)
+        case GroupMembershipChanged():
+            decision.membership_changed(event)
+    decision.go_on()
+    return decision.result()
+
+
+def give_up(group: Group, now_ms: int, limits: Limits, reason: str) -> tuple[Group, list[Effect]]:
+    """Fails the running deployment with `reason`. For use when no command can be sent to an instance."""
+    decision = _Decision(group, now_ms, limits)
+    decision.give_up(reason)
+    decision.go_on()
+    return decision.result()

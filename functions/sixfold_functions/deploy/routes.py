@@ -1,16 +1,18 @@
 """HTTP routes for agents: long poll for commands, reports of lifecycle events, download of artifacts.
 
-An agent's identity and group come only from its credential (`registration.py`).
+An agent's identity comes only from its credential (`registration.py`).
 """
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Sequence
 
 import msgspec
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response, StreamingResponse
+from starlette.types import Receive, Scope, Send
 
 from sixfold import clock as clocks
 from sixfold import publisher
@@ -18,16 +20,20 @@ from sixfold.files import content_store
 from sixfold.gateway import Gateway, Principal, Route
 from sixfold.gateway.problems import Problem
 from sixfold.process import Process
-from sixfold_events.types.deploy import AgentSeen, DeploymentStepReported
+from sixfold_events.types.deploy import AgentSeen, DeploymentStepReported, Step
+from sixfold_functions.deploy import model, registration
 from sixfold_functions.deploy.agent import messages
-from sixfold_functions.deploy.command_queue import AgentCommandQueue, Recipient
-from sixfold_functions.deploy.registration import group_of
+from sixfold_functions.deploy.command_queue import AgentCommandQueue
 from sixfold_functions.iam.client import has_profile
 
-SEEN_EVERY_S = 15.0
-"""Minimum interval between two AgentSeen events of an agent that had a command in the last day."""
-IDLE_SEEN_EVERY_S = 60.0
-"""The same for other agents."""
+SEEN_EVERY_S = 60.0
+"""Minimum interval between two AgentSeen events of an agent."""
+DOWNLOADS_MAX = 16
+"""Number of artifacts that a gateway sends at the same time."""
+DOWNLOAD_WAIT_S = 10.0
+"""How long a download waits for its turn. Then the answer is 503, and the agent asks again."""
+DOWNLOAD_S_MAX = 600.0
+"""Time limit of one download, so that agents that do not read cannot keep the others waiting."""
 _SOURCE = "/gateway/deploy"
 
 
@@ -56,72 +62,94 @@ class _Agents:
         self.hub = AgentCommandQueue(process)
         self._process = process
         self._bus = process.require_bus()
-        self._seen: dict[Recipient, float] = {}
+        self._seen: dict[str, float] = {}
+        self._downloads = asyncio.Semaphore(DOWNLOADS_MAX)
 
     async def commands(self, request: Request) -> Response:
         """Long poll: returns the instance's commands after an offset."""
-        recipient = _own(request)
-        query = request.query_params
-        group, after, wait = query.get("group", ""), query.get("after", "-1"), query.get("wait", "0")
-        if group != recipient.group:
-            raise Problem(
-                403,
-                f"instance {recipient.instance!r} is in group {recipient.group!r}, not in {group[:120]!r}; start its agent "
-                f"with --group {recipient.group}, or move the instance with `sixfold deploy register`",
-            )
+        agent = _own(request)
+        after, wait = request.query_params.get("after", "-1"), request.query_params.get("wait", "0")
         if not re.fullmatch(r"-1|[0-9]{1,18}", after) or not re.fullmatch(r"[0-9]{1,4}(\.[0-9]{1,3})?", wait):
             raise Problem(
                 400,
                 f"found after={after[:40]!r} and wait={wait[:40]!r}; expected after=NUMBER (-1 for the start) and wait=SECONDS",
             )
-        await self._note(recipient)
-        found = await self.hub.wait(recipient, int(after), min(float(wait), messages.WAIT_S_MAX))
-        role = bool(found) and await has_profile(self._process, recipient.instance)
+        await self._note(agent, first=after == "-1" and float(wait) == 0)
+        found = await self.hub.wait(agent.name, int(after), min(float(wait), messages.WAIT_S_MAX))
+        role = bool(found) and await has_profile(self._process, agent.name)
         return Response(msgspec.json.encode(messages.Commands(found, role)), media_type="application/json")
 
-    async def _note(self, recipient: Recipient) -> None:
-        """Publishes AgentSeen if the last one is old, or if the agent is new or in another group."""
+    async def _note(self, agent: Principal, *, first: bool) -> None:
+        """Enrols the instance and publishes AgentSeen, at an agent's first poll and then once a minute."""
         now_s = self._process.clock.monotonic()
-        every_s = SEEN_EVERY_S if self.hub.had_command(recipient) else IDLE_SEEN_EVERY_S
-        if now_s - self._seen.get(recipient, float("-inf")) < every_s:
+        if not first and now_s - self._seen.get(agent.name, float("-inf")) < SEEN_EVERY_S:
             return
-        seen = AgentSeen(**recipient._asdict(), seen_at_ms=clocks.now_ms(self._process.clock))
+        await registration.enrol(self._process, agent)
+        seen = AgentSeen(instance=agent.name, seen_at_ms=clocks.now_ms(self._process.clock))
         await publisher.Publisher(self._bus, source=_SOURCE, clock=self._process.clock).publish(seen)
-        self._seen[recipient] = now_s
+        self._seen[agent.name] = now_s
 
     async def reports(self, request: Request) -> Response:
-        """Publishes an agent's report of a lifecycle event. A repeated report is harmless."""
-        recipient = _own(request)
+        """Publishes an agent's reports. A repeated report is harmless."""
+        instance = _own(request).name
         try:
-            report = msgspec.json.decode(await request.body(), type=messages.Report)
-        except ClientDisconnect:
-            return Response(
-                status_code=400
-            )  # the agent disconnected and gets no response; it will send the report again
+            reports = msgspec.json.decode(await request.body(), type=list[messages.Report])
+        except ClientDisconnect:  # the agent gets no response; it will send the reports again
+            return Response(status_code=400)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise Problem(400, f"expected a report as JSON: {error}") from error
-        event = DeploymentStepReported(
-            report_id=f"{report.deployment_id}/{recipient.instance}/{report.lifecycle_event}/{report.status}",
-            **recipient._asdict(),
-            **msgspec.structs.asdict(report),
-        )
-        record = publisher.record_of(event, source=_SOURCE, clock=self._process.clock, event_id=event.report_id)
-        await self._bus.publish([record])
+            raise Problem(400, f"expected a list of reports as JSON: {error}") from error
+        if len(reports) > messages.REPORTS_MAX:
+            raise Problem(400, f"found {len(reports)} reports; send at most {messages.REPORTS_MAX} at a time")
+        if any(each.lifecycle_event in model.TRAFFIC for each in reports):
+            raise Problem(403, "only the load balancer reports on BlockTraffic and AllowTraffic")
+        events = [_event_of(each, instance) for each in reports]
+        await publisher.Publisher(self._bus, source=_SOURCE, clock=self._process.clock).publish(*events)
         return Response(status_code=204)
 
     async def artifact(self, request: Request) -> Response:
         """Streams an artifact to an instance that has a command to install it, or to an operator."""
         digest, principal = request.path_params["digest"], _principal(request)
-        if principal.kind == "agent" and not await self.hub.may_download(_recipient(principal), digest):
+        if principal.kind == "agent" and not await self.hub.may_download(principal.name, digest):
             raise Problem(403, f"instance {principal.name!r} has no command to install artifact {digest[:80]!r}")
         store = self._process.objects
         try:
             size = await store.size(digest)
         except content_store.ObjectNotFoundError as error:
             raise Problem(404, str(error)) from error
-        return StreamingResponse(
-            store.open(digest), media_type="application/gzip", headers={"Content-Length": str(size)}
-        )
+        response = _Download(store.open(digest), media_type="application/gzip", headers={"Content-Length": str(size)})
+        response.turns = self._downloads
+        return response
+
+
+class _Download(StreamingResponse):
+    """A response that waits for its turn."""
+
+    turns: asyncio.Semaphore
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        try:
+            await asyncio.wait_for(self.turns.acquire(), DOWNLOAD_WAIT_S)
+        except TimeoutError:
+            busy = Response("many instances are downloading; ask again", 503, {"Retry-After": "1"})
+            await busy(scope, receive, send)
+            return
+        try:
+            await asyncio.wait_for(super().__call__(scope, receive, send), DOWNLOAD_S_MAX)
+        finally:
+            self.turns.release()
+
+
+def _event_of(report: messages.Report, instance: str) -> DeploymentStepReported:
+    step = Step(**{name: getattr(report, name) for name in Step.__struct_fields__})
+    return DeploymentStepReported(
+        group_id=report.group_id,
+        deployment_id=report.deployment_id,
+        instance=instance,
+        command_id=report.command_id,
+        step=None if report.status == "Heartbeat" else step,
+        budget_ms=report.budget_ms,
+        waits_for=report.waits_for,
+    )
 
 
 def _principal(request: Request) -> Principal:
@@ -129,20 +157,9 @@ def _principal(request: Request) -> Principal:
     return principal
 
 
-def _own(request: Request) -> Recipient:
-    """Returns the calling instance and its group. Raises Problem if the path names another instance."""
+def _own(request: Request) -> Principal:
+    """Returns the calling instance. Raises Problem if the path names another one."""
     instance, principal = request.path_params["instance"], _principal(request)
     if principal.name != instance:
         raise Problem(403, f"the credential belongs to {principal.name!r}, not to instance {instance!r}")
-    return _recipient(principal)
-
-
-def _recipient(principal: Principal) -> Recipient:
-    group = group_of(principal)
-    if not group:
-        raise Problem(
-            403,
-            f"the credential of instance {principal.name!r} has no deployment group; set it with "
-            f"`sixfold deploy register {principal.name} --group GROUP`",
-        )
-    return Recipient(group, principal.name)
+    return principal

@@ -11,11 +11,8 @@ from sixfold.process import Process
 from sixfold_functions.deploy import rollout
 
 ANSWER = "SIXFOLD_DEPLOY_ANSWER_S"
-"""Seconds from a command, or from the end of a lifecycle event, to the agent's next report; 60 by default. A deployment fails
-if the report is late."""
-SILENCE = "SIXFOLD_DEPLOY_SILENCE_S"
-"""Seconds without any request of an agent after which its deployment fails; 60 by default. An agent that works is heard of
-at least every 40 seconds."""
+"""Seconds without a report or heartbeat after which an instance that has a command fails; 60 by default. An agent sends
+four heartbeats in this time."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -24,21 +21,15 @@ class Settings:
 
     answer_s: float = 60.0
     """`ANSWER`. CodeDeploy gives an event five minutes to start; an agent on a long poll needs less than a second."""
-    silence_s: float = 60.0
-    """`SILENCE`."""
 
     @property
     def limits(self) -> rollout.Limits:
-        silence_ms = int(self.silence_s * 1000)
-        return rollout.Limits(answer_ms=int(self.answer_s * 1000), silence_ms=silence_ms, restart_ms=silence_ms // 2)
+        return rollout.Limits(answer_ms=int(self.answer_s * 1000))
 
 
 def read(environment: Mapping[str, str]) -> Settings:
     """Reads the settings from `environment`. Raises UsageError for values that are not positive numbers."""
-    return Settings(
-        answer_s=_seconds(environment, ANSWER, Settings.answer_s),
-        silence_s=_seconds(environment, SILENCE, Settings.silence_s),
-    )
+    return Settings(answer_s=_seconds(environment, ANSWER, Settings.answer_s))
 
 
 def _seconds(environment: Mapping[str, str], name: str, default: float) -> float:

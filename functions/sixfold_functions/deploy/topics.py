@@ -2,15 +2,26 @@
 
 from __future__ import annotations
 
-from sixfold.bus import Cleanup, TopicSpec
+from sixfold.bus import Bus, Cleanup, TopicSpec
 
 _DAY_MS = 24 * 3600 * 1000
 
 TOPICS = (
-    # The busiest topic, because of the agents' heartbeats. The compacted topics keep the current state for longer.
+    # One partition each, so that all readers see the changes in the same order.
+    TopicSpec(name="deploy.catalog", partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None),
+    TopicSpec(name="deploy.status", partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None),
+    TopicSpec(name="deploy.targets", partitions=1, retention_ms=30 * _DAY_MS),
+    # One partition, so that two requests never create the same application at the same time.
+    TopicSpec(name="deploy.requests", partitions=1),
+    TopicSpec(name="deploy.agents", partitions=1, cleanup=Cleanup.COMPACT),
     TopicSpec(name="deploy.events", retention_ms=3 * _DAY_MS),
+    TopicSpec(name="deploy.tasks", retention_ms=3 * _DAY_MS),
+    TopicSpec(name="deploy.traffic", retention_ms=3 * _DAY_MS),
     TopicSpec(name="deploy.commands", retention_ms=_DAY_MS),
-    TopicSpec(name="deploy.status", cleanup=Cleanup.COMPACT),
-    TopicSpec(name="deploy.targets", cleanup=Cleanup.COMPACT),
-    TopicSpec(name="deploy.instances", cleanup=Cleanup.COMPACT),
 )
+
+
+async def ensure(bus: Bus) -> None:
+    """Creates the topics if the system has never been started on this bus."""
+    if "deploy.catalog" not in await bus.topics():
+        await bus.create_topics(TOPICS)

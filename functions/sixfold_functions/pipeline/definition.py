@@ -104,7 +104,7 @@ def _deploy(value: Value) -> Deploy:
         application=_name(fields["application"]),
         group=_name(fields["group"]),
         appspec=_path(fields["appspec"]) if "appspec" in fields else "appspec.yml",
-        config=fields["config"].text() if "config" in fields else "OneAtATime",
+        config=fields["config"].text() if "config" in fields else "",
         ignore_application_stop_failures="ignore_application_stop_failures" in fields
         and fields["ignore_application_stop_failures"].one_of(("true", "false")) == "true",
     )

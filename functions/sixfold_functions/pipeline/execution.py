@@ -146,7 +146,11 @@ def _fail(state: State, current: Execution, event: Event, now_ms: int) -> Decisi
     ]
     if failure.abandoned and isinstance(action, Deploy):
         why = f"{current.execution}: {failure.reason}"
-        out.append(DeploymentStopRequested(group=action.group, deployment_id=current.action_execution, reason=why))
+        out.append(
+            DeploymentStopRequested(
+                application=action.application, group=action.group, deployment_id=current.action_execution, reason=why
+            )
+        )
     state, following = _next(_with(state, msgspec.structs.replace(current, status=Status.FAILED)), now_ms)
     return state, [*out, *following]
 

@@ -31,7 +31,7 @@ class Deploy(msgspec.Struct, frozen=True, kw_only=True, tag="Deploy", tag_field=
     application: str
     group: str
     appspec: str = "appspec.yml"
-    config: str = "OneAtATime"
+    config: str = ""
     """How many instances are deployed to at a time; see `DeploymentRequested.config`."""
     ignore_application_stop_failures: bool = False
     """Whether instances continue if ApplicationStop fails, whose scripts come from the installed revision."""

@@ -121,10 +121,11 @@ class TopicView:
 
         Raises BusUnavailableError if not all events could be read. Those that were read have been applied.
         """
-        if self._clock.monotonic() - self._fresh_s < age_s_max:
+        called_s = self._clock.monotonic()
+        if called_s - self._fresh_s < age_s_max:
             return
         async with self._lock:
-            if self._clock.monotonic() - self._fresh_s < age_s_max:
+            if called_s - self._fresh_s < age_s_max:  # callers that waited together share one read
                 return
             asked_s = self._clock.monotonic()
             if self._consumer is None:

@@ -46,8 +46,7 @@ class Principal:
     """Data about the caller from the `Signer` that knows its access key; None for callers with a token of the
     gateway."""
     attributes: Mapping[str, str] = field(default_factory=dict, hash=False)
-    """Attributes that the operator assigned when the credential was created, for example an instance's deployment
-    group."""
+    """Attributes that the operator assigned when the credential was created, for example an instance's fleet."""
 
 
 def create(data_dir: Path, *, kind: str, name: str, attributes: Mapping[str, str] | None = None) -> Path:
@@ -69,6 +68,13 @@ def find(data_dir: Path, *, kind: str, name: str) -> Principal | None:
     """The owner of a credential, from its record; None if there is no record."""
     record = _read(data_dir / FOLDER / f"{kind}-{name}.json")
     return _owner(record) if record else None
+
+
+def revoke(data_dir: Path, *, kind: str, name: str) -> None:
+    """Deletes the credential of `name`, if there is one. The gateway no longer accepts it."""
+    if _KIND.fullmatch(kind) and _NAME.fullmatch(name):
+        for suffix in ("json", "token"):
+            (data_dir / FOLDER / f"{kind}-{name}.{suffix}").unlink(missing_ok=True)
 
 
 def bootstrap(data_dir: Path) -> Path:

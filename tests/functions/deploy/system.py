@@ -15,9 +15,10 @@ import socket
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import httpx
+import msgspec
 import uvicorn
 from tests.functions.kms.system import quick
 from tests.support.waiting import eventually
@@ -27,12 +28,19 @@ from sixfold.capability import Capability, Catalog, functions_of
 from sixfold.files import content_store, credentials, system_file
 from sixfold.gateway.app import create_app
 from sixfold.process import Process
+from sixfold.publisher import Publisher
 from sixfold.telemetry import logs
 from sixfold.worker import runner
 from sixfold_events import Event
-from sixfold_events.types.deploy import DeploymentFinished, DeploymentRequested
-from sixfold_functions.deploy import bundle, client, registration, signed_command
+from sixfold_events.types.deploy import (
+    DeploymentChanged,
+    DeploymentFinished,
+    DeploymentRequested,
+    DeploymentStepReported,
+)
+from sixfold_functions.deploy import catalog, client, registration, signed_command
 from sixfold_functions.deploy.capability import capability
+from sixfold_functions.deploy.revision import bundle
 from sixfold_functions.iam.capability import capability as identity
 
 E = TypeVar("E", bound=Event)
@@ -90,20 +98,23 @@ class System:
     def url(self) -> str:
         return self.gateway.url
 
-    def as_instance(self, instance: str, group: str = "") -> dict[str, str]:
-        """Headers that show an instance's credential; one that is new is in `production` by default."""
-        credential, _ = registration.register(self.data_dir, instance, group)
+    def as_instance(self, instance: str, fleet: str = "production") -> dict[str, str]:
+        """Headers that show an instance's credential. The instance joins `fleet` with its first poll."""
+        credential = registration.credential_of(self.data_dir, instance, fleet)
         return {"Authorization": f"Bearer {credentials.token(credential)}"}
 
     def folder(self, instance: str) -> Path:
         return self.data_dir / "deploy" / "instances" / instance
 
-    async def start_agent(self, instance: str, group: str = "production", *, local: bool = False) -> None:
+    async def start_agent(self, instance: str, fleet: str = "production", *, local: bool = False) -> None:
         """Start the agent as a process of its own and wait until it is ready: a `local` one as `sixfold up` does."""
-        credential, _ = registration.register(self.data_dir, instance, group)
+        address = registration.loopback_address(self.data_dir, instance)
+        credential = await registration.register(
+            self.process, instance, fleet=fleet, tags={catalog.ADDRESS_TAG: address}
+        )
         # fmt: off
         command = [
-            sys.executable, "-P", "-m", "sixfold_functions.deploy.agent", "--instance", instance, "--group", group,
+            sys.executable, "-P", "-m", "sixfold_functions.deploy.agent", "--instance", instance,
             "--gateway", self.url, "--folder", str(self.folder(instance)), "--credential", str(credential),
             "--public-key", str(signed_command.ensure(self.data_dir)),
         ]
@@ -146,7 +157,9 @@ class System:
         bundle.pack(folder, packed)
         return await content_store.FolderObjects(self.data_dir / "artifacts").put(packed)
 
-    async def request(self, name: str, artifact: str, *, revision: str = "", group: str = "production") -> None:
+    async def request(
+        self, name: str, artifact: str, *, revision: str = "", group: str = "production", **more: Any
+    ) -> None:
         wanted = DeploymentRequested(
             deployment_id=name,
             application="web",
@@ -155,7 +168,18 @@ class System:
             artifact=artifact,
             creator="user",
         )
-        await client.request(self.process, wanted, source="/test")
+        await Publisher(self.process.require_bus(), source="/test").publish(msgspec.structs.replace(wanted, **more))
+
+    async def state(self, name: str, wanted: Callable[[DeploymentChanged], object] = bool) -> DeploymentChanged:
+        """The state of a deployment, once it is as wanted."""
+
+        async def look() -> DeploymentChanged | None:
+            found = (await client.history(self.process)).deployments.get(name)
+            return found if found and wanted(found) else None
+
+        found = await eventually(look, f"deployment {name} is as wanted", 60.0)
+        assert found is not None
+        return found
 
     async def finished(self, name: str, deadline_s: float = 60.0) -> DeploymentFinished:
         found = await self.eventually(DeploymentFinished, lambda each: each.deployment_id == name, deadline_s)
@@ -170,7 +194,7 @@ class System:
         check: Callable[[], Awaitable[list[E]]] = look
         return await eventually(check, f"a {cls.__name__} that is wanted", deadline_s)
 
-    async def deploy(self, name: str, files: Mapping[str, str], **options: str) -> DeploymentFinished:
+    async def deploy(self, name: str, files: Mapping[str, str], **options: Any) -> DeploymentFinished:
         await self.request(name, await self.store(files), **options)
         return await self.finished(name)
 
@@ -179,9 +203,9 @@ class System:
 
     async def steps(self, name: str, instance: str) -> list[tuple[str, str]]:
         """(lifecycle event, status) as an instance reported them, in the log's order."""
-        [deployment] = [each for each in await client.deployments(self.process) if each.deployment_id == name]
-        found = await client.steps(self.process, deployment)
-        return [(each.lifecycle_event, each.status) for each in found if each.instance == instance]
+        found = [each for each in await self.events(DeploymentStepReported) if each.deployment_id == name]
+        steps = [each.step for each in found if each.step and each.instance == instance]
+        return list(dict.fromkeys((each.lifecycle_event, each.status) for each in steps))  # reports may come twice
 
     def answers(self, instance: str) -> dict[str, str]:
         state = json.loads((self.folder(instance) / "root" / "run" / "web.json").read_text())

@@ -1,558 +1,556 @@
-"""The rollout's decisions: order, failure, rollback, waiting and time, without any I/O."""
+"""The decisions of plans and rollouts: order, health, traffic, failure, rollback, waiting and time, without any I/O."""
 
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, TypeVar
 
+import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sixfold_events.types.deploy import (
-    AgentDeregistered,
-    AgentSeen,
-    DeploymentPrepared,
-    DeploymentRequested,
-    DeploymentStepReported,
-    DeploymentStopRequested,
-    DeploymentTimedOut,
-)
-from sixfold_functions.deploy import appspec, handlers, model, rollout
+from sixfold_events.types import deploy as events
+from sixfold_events.types.deploy import DeploymentChanged, DeploymentSpec, Step, TrafficChangeRequested
+from sixfold_functions.deploy import catalog, model, plan, rollout
+from sixfold_functions.deploy.model import AgentCommand
 
-ENDED = (model.SUCCEEDED, model.FAILED, model.STOPPED)
-LIMITS = rollout.Limits(answer_ms=60_000, silence_ms=50_000, grace_ms=1_000)
+T = TypeVar("T")
+LIMITS = rollout.Limits(answer_ms=60_000, grace_ms=1_000)
+FOUR = ("i-1", "i-2", "i-3", "i-4")
+GREEN = ("g-1", "g-2")
+AWS: dict[str, Any] = {"sixfold": {}}
+"""A group as CodeDeploy's API creates it: the configuration decides how many instances may fail."""
+BALANCED: dict[str, Any] = {
+    "deploymentStyle": {"deploymentType": "IN_PLACE", "deploymentOption": "WITH_TRAFFIC_CONTROL"},
+    "loadBalancerInfo": {"targetGroupInfoList": [{"name": "web"}]},
+}
 
 
-class Driver:
-    """One group under test, with a clock that only moves when told."""
+def blue_green(*, manual: bool = False, keep_minutes: int = 0, steps: tuple[int, ...] = ()) -> dict[str, Any]:
+    return {
+        **BALANCED,
+        "deploymentStyle": {"deploymentType": "BLUE_GREEN", "deploymentOption": "WITH_TRAFFIC_CONTROL"},
+        "sixfold": {"stopOnFailure": True, "trafficSteps": steps, "stepS": 10},
+        "blueGreenDeploymentConfiguration": {
+            "greenFleetProvisioningOption": {"action": "COPY_AUTO_SCALING_GROUP"},
+            "deploymentReadyOption": {"actionOnTimeout": "STOP_DEPLOYMENT" if manual else "CONTINUE_DEPLOYMENT"},
+            "terminateBlueInstancesOnDeploymentSuccess": {
+                "action": "TERMINATE",
+                "terminationWaitTimeInMinutes": keep_minutes,
+            },
+        },
+    }
 
-    def __init__(self, *instances: str) -> None:
-        self.group = model.Group(name="production")
-        self.now_ms = 1_000_000
-        self.effects: list[model.Effect] = []
-        for instance in instances:
-            self.seen(instance)
 
-    def decide(self, event: rollout.GroupEvent) -> list[model.Effect]:
-        self.group, effects = rollout.decide(self.group, event, self.now_ms, LIMITS, ("staging",))
+class World:
+    """A group, with agents and a load balancer that do one lifecycle event whenever a test says so."""
+
+    def __init__(self, *instances: str, zones: str = "", configs: dict[str, Any] | None = None, **group: Any) -> None:
+        self.settings = {**catalog.new_group("app", "production", "g"), **group}
+        self.zones = dict(zip(instances, zones or "a" * len(instances), strict=True))
+        self.configs = configs or {}
+        self.group, self.now_ms, self.timer_ms = model.Group(id="g"), 1_000, 0
+        self.effects: list[rollout.Effect] = []
+        self.work: dict[str, tuple[str, str, list[str]]] = {}
+        """By instance: the deployment, the command, and its lifecycle events that are left."""
+        self.done: list[tuple[str, str]] = []
+        self.traffic: dict[str, int] = {}
+        """Weights of the instances that get requests."""
+        self.halfway = set[str]()
+        """Instances between ApplicationStop and a successful ValidateService."""
+        self.prepares, self.twice = True, False
+
+    def send(self, event: rollout.GroupEvent) -> None:
+        self.group, effects = rollout.decide(self.group, event, self.now_ms, LIMITS)
+        self.group = msgspec.msgpack.decode(msgspec.msgpack.encode(self.group), type=model.Group)
+        if self.twice and not isinstance(event, events.DeploymentSignalled | events.GroupMembershipChanged):
+            again, more = rollout.decide(self.group, event, self.now_ms, LIMITS)
+            assert (again, [each for each in more if not isinstance(each, model.Timer)]) == (self.group, [])
         self.effects += effects
-        return effects
+        for effect in effects:
+            self._execute(effect)
+        for effect in effects:
+            if isinstance(effect, events.PreparationRequested) and self.prepares:
+                self.prepare(effect.spec)
 
-    def seen(self, instance: str) -> list[model.Effect]:
-        return self.decide(AgentSeen(group="production", instance=instance, seen_at_ms=self.now_ms))
+    def _execute(self, effect: rollout.Effect) -> None:
+        match effect:
+            case model.Timer():
+                self.timer_ms = effect.due_ms
+            case AgentCommand(events=()):
+                self.work.pop(effect.instance, None)
+            case AgentCommand():
+                self.work[effect.instance] = (effect.spec.deployment_id, effect.command_id, list(effect.events))
+            case TrafficChangeRequested(action="weigh") if effect.instance in self.traffic:
+                self.traffic[effect.instance] = effect.weight
+            case TrafficChangeRequested(action="block" | "allow"):
+                name = f"{effect.action.title()}Traffic"
+                self.work[effect.instance] = (effect.deployment_id, effect.command_id, [name])
 
-    def forget(self, instance: str) -> list[model.Effect]:
-        return self.decide(AgentDeregistered(group="production", instance=instance))
+    def prepare(self, spec: DeploymentSpec) -> None:
+        prepared = events.DeploymentPrepared(group_id="g", deployment_id=spec.deployment_id, artifact=spec.artifact)
+        chosen = plan.settings_of(self.settings, spec)
+        try:
+            config = plan.config_of(spec.config or chosen["deploymentConfigName"], self.configs)
+            outline = plan.outline(chosen, spec, config)
+            if not any(not spec.only or each in spec.only for each in self.zones):
+                raise plan.CannotBeginError("NO_INSTANCES", "none")
+            if plan.is_blue_green(chosen, spec):
+                planned = plan.blue_green(outline, chosen, config, list(self.zones), GREEN, {"new": True})
+            else:
+                planned = plan.in_place(outline, chosen, spec, config, self.zones)
+            self.send(msgspec.structs.replace(prepared, plan=planned))
+        except plan.CannotBeginError as error:
+            self.send(msgspec.structs.replace(prepared, error_code=error.code, problem=str(error)))
 
-    def request(
-        self, name: str, *, problem: str = "", application: str = "web", config: str = "OneAtATime"
-    ) -> list[model.Effect]:
-        return self.decide(
-            DeploymentPrepared(
-                deployment_id=name,
-                application=application,
-                group="production",
-                revision=f"revision-{name}",
-                artifact="a" * 64,
-                appspec="appspec.yml",
-                creator="user",
-                problem=problem,
-                config=config,
-            )
-        )
+    def request(self, name: str, config: str = "", problem: str = "") -> None:
+        spec = DeploymentSpec(
+            deployment_id=name, application="web", group="production", revision=f"r-{name}", artifact=name,
+            creator="user", config=config,
+        )  # fmt: skip
+        self.send(events.DeploymentAccepted(group_id="g", spec=spec, problem=problem))
 
-    def report(
-        self, name: str, instance: str, event: str, status: str, message: str = "", budget_ms: int = 0
-    ) -> list[model.Effect]:
-        return self.decide(
-            DeploymentStepReported(
-                report_id=f"{name}/{instance}/{event}/{status}",
-                group="production",
-                instance=instance,
-                deployment_id=name,
-                lifecycle_event=event,
-                status=status,
-                message=message,
-                budget_ms=budget_ms,
-            )
-        )
+    def report(self, instance: str, name: str, status: str, *, like: str = "", **more: Any) -> None:
+        """A report of `instance` on its own command, or on that of the instance `like`. No name: a heartbeat."""
+        deployment, command, _ = self.work[like or instance]
+        step = Step(lifecycle_event=name, status=status, message="no good") if name else None
+        ids = {"group_id": "g", "deployment_id": deployment, "command_id": command}
+        self.send(events.DeploymentStepReported(**ids, instance=instance, step=step, **more))
 
-    def succeed(self, name: str, *instances: str) -> None:
-        for instance in instances:
-            for event in appspec.IN_PLACE_NAMES:
-                self.report(name, instance, event, "InProgress")
-                self.report(name, instance, event, "Succeeded")
+    def step(self, instance: str, *, fails: bool = False) -> str:
+        """Does the next lifecycle event of an instance, and returns its name."""
+        work = self.work[instance]
+        name = work[2].pop(0)
+        if name == "ApplicationStop":
+            self.halfway.add(instance)
+        if not fails:
+            self.done.append((instance, name))
+            self.halfway -= {instance} if name == "ValidateService" else set()
+            if name == "BlockTraffic":
+                self.traffic.pop(instance, None)
+            elif name == "AllowTraffic":
+                allows = [each for each in self.of(TrafficChangeRequested) if each.command_id == work[1]]
+                self.traffic[instance] = allows[0].weight
+        self.report(instance, name, "Failed" if fails else "Succeeded")
+        if self.work.get(instance) is work and (fails or not work[2]):
+            del self.work[instance]
+        return name
 
-    def reach(self, name: str, instance: str, event: str) -> None:
-        """The instance has ended all lifecycle events before `event`."""
-        for before in appspec.IN_PLACE_NAMES[: appspec.IN_PLACE_NAMES.index(event)]:
-            self.report(name, instance, before, "Succeeded")
+    def run(self, *failing: str, until: str = "", at: str = "ValidateService") -> None:
+        """Works until nothing is left, or until the event `until` is next. `failing` instances fail once, `at`."""
+        left = set(failing)
+        while self.work:
+            instance, (_, _, names) = next(iter(self.work.items()))
+            if names[0] == until:
+                return
+            fails = instance in left and names[0] == at
+            left -= {instance} if fails else set()
+            self.step(instance, fails=fails)
 
-    def due(self, name: str, *, late_ms: int = 0) -> list[model.Effect]:
-        due_at_ms = self.now_ms - late_ms
-        return self.decide(DeploymentTimedOut(group="production", deployment_id=name, due_at_ms=due_at_ms))
+    def deploy(self, name: str, *failing: str, config: str = "", **options: str) -> DeploymentChanged:
+        self.done.clear()
+        self.request(name, config)
+        self.run(*failing, **options)
+        return self.state(name)
 
-    def stop(self, name: str, *, rollback: bool = True) -> list[model.Effect]:
-        return self.decide(
-            DeploymentStopRequested(group="production", deployment_id=name, reason="enough", rollback=rollback)
-        )
+    def signal(self, name: str, signal: str, *, rollback: bool | None = None) -> None:
+        ids = {"group_id": "g", "deployment_id": name}
+        self.send(events.DeploymentSignalled(**ids, signal=signal, reason="asked", rollback=rollback))
 
-    def commanded(self) -> list[tuple[str, str]]:
-        """(deployment, instance) of every command so far."""
-        return [(each.deployment.id, each.instance) for each in self.effects if isinstance(each, model.Command)]
+    def member(self, instance: str, *, joined: bool, ago_ms: int = 0) -> None:
+        self.zones = {**self.zones, instance: "a"} if joined else {k: v for k, v in self.zones.items() if k != instance}
+        at_ms = self.now_ms - ago_ms
+        self.send(events.GroupMembershipChanged(group_id="g", instance=instance, joined=joined, at_ms=at_ms))
 
-    def endings(self) -> dict[str, tuple[str, str]]:
-        """(status, reason) of every deployment that has ended."""
-        return {
-            each.deployment.id: (each.deployment.status, each.deployment.reason)
-            for each in self.effects
-            if isinstance(each, model.DeploymentMoved) and each.deployment.status in ENDED
-        }
+    def wait(self, seconds: float, *, down: bool = False) -> None:
+        """Lets time pass. Timers fire when they are due, or at the end if the system is `down`."""
+        end_ms = self.now_ms + int(seconds * 1000)
+        while 0 < self.timer_ms <= end_ms:
+            due_ms, self.timer_ms = self.timer_ms, 0
+            self.now_ms = end_ms if down else max(self.now_ms, due_ms)
+            self.send(events.DeploymentTimerFired(group_id="g", due_at_ms=due_ms))
+        self.now_ms = end_ms
+
+    def of(self, cls: type[T]) -> list[T]:
+        return [each for each in self.effects if isinstance(each, cls)]
+
+    def state(self, name: str) -> DeploymentChanged:
+        return [each for each in self.of(DeploymentChanged) if each.deployment_id == name][-1]
 
     def targets(self, name: str) -> dict[str, str]:
-        """The last status of each instance in a deployment."""
-        return {
-            each.instance: each.status
-            for each in self.effects
-            if isinstance(each, model.TargetMoved) and each.deployment_id == name
-        }
+        found = self.of(events.DeploymentTargetChanged)
+        return {each.instance: each.status for each in found if each.deployment_id == name}
+
+    def did(self, name: str) -> list[str]:
+        return [instance for instance, each in self.done if each == name]
+
+    def retired(self) -> list[tuple[list[str], bool]]:
+        return [
+            (each.retirement.instances, bool(each.retirement.selection)) for each in self.of(events.RetirementRequested)
+        ]
 
 
-def test_the_first_failure_ever_stops_the_rollout_and_says_that_nothing_can_be_rolled_back_to() -> None:
-    driver = Driver("i-1", "i-2", "i-3")
-    driver.request("d1")
-    driver.succeed("d1", "i-1")
-    driver.report("d1", "i-2", "ApplicationStart", "Failed", "script start.sh failed with exit code 1")
-    status, reason = driver.endings()["d1"]
-    assert status == "Failed"
-    assert "i-2: ApplicationStart failed: script start.sh failed with exit code 1" in reason
-    assert "No rollback" in reason
-    assert driver.targets("d1") == {"i-1": "Succeeded", "i-2": "Failed", "i-3": "Skipped"}
-    assert driver.group.current is None
+def released(*instances: str, **options: Any) -> World:
+    """A world in which the deployment `good` has succeeded in place."""
+    later = {name: options.pop(name) for name in ("blueGreenDeploymentConfiguration",) if name in options}
+    style = {"deploymentStyle": options["deploymentStyle"], **later} if later else {}
+    world = World(*instances, **{**options, **(BALANCED if later else {})})
+    assert world.deploy("good").status == "Succeeded"
+    world.settings.update(style)
+    return world
 
 
-def test_a_failure_rolls_the_touched_instances_back_to_the_last_good_revision() -> None:
-    driver = Driver("i-1", "i-2", "i-3")
-    driver.request("d1")
-    driver.succeed("d1", "i-1", "i-2", "i-3")
-    driver.request("d2")
-    driver.request("d3")
-    driver.succeed("d2", "i-1")
-    driver.report("d2", "i-2", "ValidateService", "Failed", "no answer")
-    status, reason = driver.endings()["d2"]
-    assert status == "Failed"
-    assert "Rolling back to revision-d1 by deployment d2-rollback" in reason
-    rollback = driver.group.current
-    assert rollback is not None
-    assert (rollback.creator, rollback.goal.revision) == ("rollback:d2", "revision-d1")
-    driver.succeed("d2-rollback", "i-1", "i-2")
-    assert driver.endings()["d2-rollback"] == ("Succeeded", "")
-    assert driver.targets("d2-rollback") == {"i-1": "Succeeded", "i-2": "Succeeded"}
-    assert driver.commanded()[-1] == ("d3", "i-1"), "what waited goes on after the rollback"
+# In place.
 
 
-def test_a_rollback_goes_on_where_an_instance_fails_and_is_not_rolled_back_itself() -> None:
-    driver = Driver("i-1", "i-2")
-    driver.request("d1")
-    driver.succeed("d1", "i-1", "i-2")
-    driver.request("d2")
-    driver.succeed("d2", "i-1")
-    driver.report("d2", "i-2", "ValidateService", "Failed")
-    driver.report("d2-rollback", "i-1", "Install", "Failed", "disk full")
-    driver.succeed("d2-rollback", "i-2")
-    assert driver.endings()["d2-rollback"] == ("Failed", "i-1: Install failed: disk full")
-    assert driver.group.current is None
-    assert driver.group.queue == ()
-
-
-def test_a_stopped_deployment_ends_at_once_and_its_instances_get_the_last_good_revision() -> None:
-    driver = Driver("i-1", "i-2", "i-3")
-    driver.request("d1")
-    driver.succeed("d1", "i-1", "i-2", "i-3")
-    driver.request("d2")
-    driver.succeed("d2", "i-1")
-    driver.request("d3")
-    driver.stop("d3")
-    assert driver.commanded()[-1] == ("d2", "i-2"), "a waiting deployment ends without a command"
-    effects = driver.stop("d2")
-    assert isinstance(effects[0], model.StopCommand)
-    assert effects[0].instance == "i-2"
-    assert driver.targets("d2") == {"i-1": "Succeeded", "i-2": "Failed", "i-3": "Skipped"}
-    assert {name: status for name, (status, _) in driver.endings().items()} == {
-        "d1": "Succeeded",
-        "d2": "Stopped",
-        "d3": "Stopped",
-    }
-    driver.succeed("d2-rollback", "i-1", "i-2")
-    assert driver.endings()["d2-rollback"] == ("Succeeded", "")
-
-
-def test_a_deployment_that_is_stopped_before_it_is_known_never_begins() -> None:
-    driver = Driver("i-1")
-    driver.stop("d1")
-    assert driver.request("d1") == []
-
-
-def test_a_deployment_can_be_stopped_without_a_rollback() -> None:
-    driver = Driver("i-1")
-    driver.request("d1")
-    driver.succeed("d1", "i-1")
-    driver.request("d2")
-    driver.stop("d2", rollback=False)
-    assert driver.endings()["d2"] == ("Stopped", "enough")
-    assert driver.group.current is None
-
-
-def test_an_instance_that_joins_gets_the_newest_good_revision_of_each_application() -> None:
-    driver = Driver("i-1")
-    for name, application in (("d1", "web"), ("d2", "mail")):
-        driver.request(name, application=application)
-        driver.succeed(name, "i-1")
-    driver.request("d3")
-    driver.seen("i-2")
-    driver.succeed("d3", "i-1")
-    joined = driver.group.current
-    assert joined is not None
-    assert (joined.creator, joined.only, joined.goal.revision) == ("join:i-2", ("i-2",), "revision-d3")
-    driver.report(joined.id, "i-2", "Install", "Failed", "disk full")
-    assert driver.endings()[joined.id] == ("Failed", "i-2: Install failed: disk full"), "and nothing is rolled back"
-    assert driver.group.current is not None
-    assert driver.group.current.goal.application == "mail"
+@pytest.mark.parametrize(
+    ("group", "order"), [({}, model.INSTALL), (BALANCED, (*model.BLOCK, *model.INSTALL, *model.ALLOW))]
+)
+def test_one_instance_after_the_other_runs_the_lifecycle_events(group: dict[str, Any], order: tuple[str, ...]) -> None:
+    world = World("i-1", "i-2", **group)
+    assert world.deploy("d").targets == {"Succeeded": 2}
+    assert world.done == [(instance, name) for instance in ("i-1", "i-2") for name in order]
+    assert world.timer_ms == 0
 
 
 @pytest.mark.parametrize(
     ("config", "instances", "at_once"),
     [
-        ("OneAtATime", 9, 1),
-        ("HalfAtATime", 9, 4),
-        ("HalfAtATime", 1, 1),
-        ("AllAtOnce", 9, 9),
-        ("7", 9, 2),
-        ("75%", 9, 2),
-        ("9", 9, 0),
-        ("95%", 10, 0),
+        *(("OneAtATime", 200, 1), ("HalfAtATime", 9, 4), ("HalfAtATime", 1, 1), ("AllAtOnce", 5, 5)),
+        *(("4", 6, 2), ("75%", 10, 2), ("95%", 10, 0), ("3", 3, 0)),
     ],
 )
 def test_a_configuration_keeps_instances_in_service(config: str, instances: int, at_once: int) -> None:
-    driver = Driver(*(f"i-{number}" for number in range(instances)))
-    driver.request("d1", config=config)
-    assert len(driver.commanded()) == at_once
-    if not at_once:
-        assert "HEALTH_CONSTRAINTS" in driver.endings()["d1"][1]
+    world = World(*(f"i-{number}" for number in range(instances)))
+    world.request("d", config)
+    assert len(world.work) == at_once
+    assert world.state("d").error_code == ("" if at_once else "HEALTH_CONSTRAINTS")
 
 
-async def test_an_unknown_configuration_is_refused_before_the_artifact_is_read() -> None:
-    request = DeploymentRequested(
-        deployment_id="d1", application="web", group="g", revision="r", artifact="", creator="user", config="some"
-    )
-    assert "config is 'some'; expected OneAtATime" in await handlers.validate_request(request, cast("Any", None))
+@pytest.mark.parametrize(
+    ("group", "config", "failing", "status", "targets"),
+    [
+        ({}, "AllAtOnce", ["i-1"], "Failed", {"Failed": 4}),
+        (AWS, "AllAtOnce", FOUR[:3], "Succeeded", {"Failed": 3, "Succeeded": 1}),
+        (AWS, "AllAtOnce", FOUR, "Failed", {"Failed": 4}),
+        (AWS, "OneAtATime", ["i-2"], "Failed", {"Succeeded": 1, "Failed": 1, "Skipped": 2}),
+        (AWS, "OneAtATime", ["i-4"], "Succeeded", {"Succeeded": 3, "Failed": 1}),
+        (AWS, "HalfAtATime", ["i-1"], "Succeeded", {"Succeeded": 3, "Failed": 1}),
+        (AWS, "HalfAtATime", ["i-1", "i-2"], "Failed", {"Failed": 2, "Skipped": 2}),
+    ],
+)
+def test_failures_count_as_in_codedeploy_unless_the_group_stops_at_the_first(
+    group: dict[str, Any], config: str, failing: list[str], status: str, targets: dict[str, int]
+) -> None:
+    world = World(*FOUR, **group)
+    ended = world.deploy("d", *failing, config=config)
+    assert (ended.status, ended.targets) == (status, targets)
+    assert ended.reason.startswith(f"{failing[0]}: ValidateService failed: no good")
+    assert ("No rollback: no revision has succeeded" in ended.reason) == (status == "Failed")
+    assert not world.work, "the instances that were in progress are stopped"
 
 
-def test_a_failure_stops_the_other_instances_that_are_in_progress() -> None:
-    driver = Driver("i-1", "i-2", "i-3", "i-4")
-    driver.request("d1")
-    driver.succeed("d1", "i-1", "i-2", "i-3", "i-4")
-    driver.request("d2", config="HalfAtATime")
-    effects = driver.report("d2", "i-2", "Install", "Failed", "disk full")
-    assert [each.instance for each in effects if isinstance(each, model.StopCommand)] == ["i-1"]
-    assert driver.targets("d2") == {"i-1": "Failed", "i-2": "Failed", "i-3": "Skipped", "i-4": "Skipped"}
-    assert driver.commanded()[-1][0] == "d2-rollback"
-    driver.succeed("d2-rollback", "i-2", "i-1")
-    assert driver.endings()["d2-rollback"] == ("Succeeded", "")
+def test_zones_follow_each_other_with_a_wait_between_them() -> None:
+    zonal = {"firstZoneMonitorDurationInSeconds": 30, "monitorDurationInSeconds": 10}
+    config = {"zonalConfig": {**zonal, "minimumHealthyHostsPerZone": {"type": "HOST_COUNT", "value": 1}}}
+    world = World("a1", "b1", "c1", "a2", "b2", "c2", zones="abcabc", configs={"zonal": config})
+    world.request("d", "zonal")
+    for zone, wait_s in (("a", 30), ("b", 10)):
+        assert list(world.work) == [f"{zone}1"]
+        world.run()
+        world.wait(wait_s - 1)
+        assert not world.work
+        world.wait(1)
+    world.run()
+    assert (world.did("Install"), world.state("d").status) == (["a1", "a2", "b1", "b2", "c1", "c2"], "Succeeded")
 
 
-def test_an_agent_that_is_given_up_ends_its_work() -> None:
-    """Otherwise it would be busy for the next deployment."""
-    driver = Driver("i-1")
-    driver.request("d1")
-    driver.now_ms += LIMITS.silence_ms
-    assert any(isinstance(each, model.StopCommand) for each in driver.due("d1"))
+def test_a_failure_rolls_the_touched_instances_back_and_the_failed_one_comes_first() -> None:
+    world = released(*FOUR, **BALANCED)
+    world.request("bad")
+    world.request("next")
+    world.run("i-2")
+    undo = world.state(world.state("bad").rollback_id)
+    assert (undo.status, undo.revision, undo.creator) == ("Succeeded", "r-good", "rollback:bad")
+    assert list(world.targets(undo.deployment_id)) == ["i-2", "i-1"]
+    assert [each.deployment_id for each in world.of(events.DeploymentFinished)][1:] == [
+        "bad",
+        undo.deployment_id,
+        "next",
+    ]
+    ignored = {each.ignore_failures for each in world.of(AgentCommand) if each.spec.creator == "rollback:bad"}
+    assert ignored == {model.OLD_SCRIPTS}, "the bad revision's scripts cannot block its own rollback"
 
 
-def test_an_instance_that_says_nothing_fails_its_deployment_in_time() -> None:
-    driver = Driver("i-1")
-    effects = driver.request("d1")
-    due_ms = next(each.due_ms for each in effects if isinstance(each, model.Timer))
-    assert due_ms == driver.now_ms + LIMITS.silence_ms
-    driver.now_ms = due_ms - 1
-    driver.due("d1")
-    assert driver.endings() == {}, "fired early"
-    driver.now_ms = due_ms
-    driver.due("d1")
-    assert "i-1: no report in time after the command" in driver.endings()["d1"][1]
+def test_a_rollback_goes_on_where_an_instance_fails_and_is_not_rolled_back_itself() -> None:
+    world = released(*FOUR)
+    world.request("bad", "AllAtOnce")
+    world.step("i-1", fails=True)
+    world.run("i-1")
+    undo = world.state(world.state("bad").rollback_id)
+    assert (undo.status, undo.targets, undo.rollback_id) == ("Failed", {"Failed": 1, "Succeeded": 3}, "")
 
 
-def test_a_timer_that_fires_late_is_set_once_more() -> None:
-    """The system was down: the agent has some seconds to reconnect, then its silence counts; also after two restarts."""
-    driver = Driver("i-1")
-    driver.request("d1")
-    driver.now_ms += 3_600_000
-    for _ in range(2):
-        (timer,) = driver.due("d1", late_ms=LIMITS.late_ms + 1)
-        assert timer == model.Timer("d1", driver.now_ms + LIMITS.restart_ms)
-        driver.now_ms = timer.due_ms + LIMITS.late_ms + 1
-    driver.due("d1", late_ms=LIMITS.late_ms)
-    assert "i-1: no report in time after the command" in driver.endings()["d1"][1]
+@pytest.mark.parametrize(
+    ("rollback_on", "signal", "asked", "undone"),
+    [
+        ([], "stop", True, True),
+        (["DEPLOYMENT_STOP_ON_REQUEST"], "stop", False, False),
+        (["DEPLOYMENT_STOP_ON_REQUEST"], "stop", None, True),
+        (["DEPLOYMENT_FAILURE", "DEPLOYMENT_STOP_ON_ALARM"], "stop", None, False),
+        (["DEPLOYMENT_STOP_ON_ALARM"], "alarm", None, True),
+        (["DEPLOYMENT_FAILURE"], "alarm", None, False),
+    ],
+)
+def test_a_stop_ends_the_work_and_rolls_back_as_asked(
+    rollback_on: list[str], signal: str, asked: bool | None, undone: bool
+) -> None:
+    world = released(*FOUR, autoRollbackConfiguration={"enabled": True, "events": rollback_on})
+    world.request("d")
+    world.signal("d", signal, rollback=asked)
+    ended = world.state("d")
+    assert (ended.status, bool(ended.rollback_id), ended.targets) == ("Stopped", undone, {"Failed": 1, "Skipped": 3})
+    assert ended.error_code == {"stop": "MANUAL_STOP", "alarm": "ALARM_ACTIVE"}[signal]
+    assert [work[0] for work in world.work.values()] == [ended.rollback_id] * undone
 
 
-def test_a_late_timer_gives_time_also_where_the_silence_ends_soon_after_the_restart() -> None:
-    driver = Driver("i-1")
-    driver.request("d1")
-    driver.reach("d1", "i-1", "ApplicationStart")
-    driver.report("d1", "i-1", "ApplicationStart", "InProgress", budget_ms=600_000)
-    driver.now_ms += 20_000
-    driver.seen("i-1")
-    driver.now_ms += LIMITS.silence_ms - 1
-    (timer,) = driver.due("d1", late_ms=20_000 - 1)
-    assert timer == model.Timer("d1", driver.now_ms + LIMITS.restart_ms)
+def test_a_paused_deployment_begins_no_instance_but_its_alarms_are_read() -> None:
+    world = World(*FOUR, alarmConfiguration={"enabled": True, "alarms": [{"name": "errors"}]})
+    world.request("d")
+    world.signal("d", "pause")
+    world.run()
+    world.wait(600)
+    assert (world.state("d").paused, world.state("d").targets) == (True, {"Succeeded": 1, "Pending": 3})
+    assert [each.alarms for each in world.of(events.AlarmCheckRequested)] == [["errors"]] * 300
+    world.signal("d", "resume")
+    world.run()
+    assert (world.state("d").status, world.timer_ms) == ("Succeeded", 0)
 
 
-def test_an_agent_that_reports_after_a_restart_is_waited_for() -> None:
-    driver = Driver("i-1")
-    driver.request("d1")
-    driver.now_ms += 3_600_000
-    driver.due("d1", late_ms=3_500_000)
-    driver.now_ms += LIMITS.restart_ms - 1
-    driver.report("d1", "i-1", "ApplicationStop", "Succeeded")
-    driver.now_ms += 1
-    driver.due("d1")
-    assert driver.endings() == {}
+def test_deployments_wait_in_a_queue_of_limited_length_and_can_be_stopped_there() -> None:
+    world = World("i-1")
+    for number in range(model.QUEUE_MAX + 2):
+        world.request(f"d{number}")
+    assert (world.state("d1").status, world.state("d101").error_code) == ("Queued", "THROTTLED")
+    assert "waits until d0 ends" in world.state("d1").reason
+    world.signal("d1", "stop")
+    world.run()
+    assert (world.state("d1").status, len(world.did("Install"))) == ("Stopped", model.QUEUE_MAX)
 
 
-def test_an_agent_at_work_that_keeps_asking_for_commands_is_given_the_time_that_it_claimed() -> None:
-    driver = Driver("i-1")
-    driver.request("d1")
-    begun_ms = driver.now_ms
-    driver.reach("d1", "i-1", "ApplicationStart")
-    driver.report("d1", "i-1", "ApplicationStart", "InProgress", budget_ms=120_000)
-    while driver.now_ms < begun_ms + 120_000:
-        driver.now_ms += 25_000
-        driver.seen("i-1")
-        driver.due("d1")
-        if driver.now_ms < begun_ms + 120_000 + LIMITS.grace_ms:
-            assert driver.endings() == {}
-    driver.now_ms = begun_ms + 120_000 + LIMITS.grace_ms
-    driver.due("d1")
-    assert "no report in time after ApplicationStart" in driver.endings()["d1"][1]
+def test_instances_that_join_get_the_newest_good_revision_before_any_traffic() -> None:
+    world = released("i-1", **BALANCED)
+    world.wait(1)
+    world.request("newer")
+    for instance in ("i-2", "i-3"):
+        world.member(instance, joined=True)
+    world.run()
+    [join] = [each for each in world.of(events.DeploymentFinished) if each.creator == "join"]
+    assert (join.revision, list(world.targets(join.deployment_id))) == ("r-newer", ["i-2", "i-3"])
+    assert world.done.index(("i-2", "ValidateService")) < world.done.index(("i-2", "AllowTraffic"))
+    world.member("i-1", joined=True, ago_ms=1)
+    assert not world.work, "news from before the last deployment"
 
 
-def test_a_report_that_comes_again_gives_no_more_time() -> None:
-    driver = Driver("i-1")
-    driver.request("d1")
-    driver.reach("d1", "i-1", "ApplicationStart")
-    driver.report("d1", "i-1", "ApplicationStart", "InProgress", budget_ms=120_000)
-    ends_ms = driver.now_ms + 120_000 + LIMITS.grace_ms
-    while driver.now_ms < ends_ms:
-        assert driver.endings() == {}
-        driver.now_ms = min(driver.now_ms + 25_000, ends_ms)
-        driver.seen("i-1")
-        driver.report("d1", "i-1", "ApplicationStart", "InProgress", budget_ms=120_000)
-        driver.due("d1")
-    assert "no report in time after ApplicationStart" in driver.endings()["d1"][1]
+def test_an_instance_that_leaves_the_group_is_left_out_or_stopped() -> None:
+    world = World(*FOUR, **AWS)
+    world.request("d", "HalfAtATime")
+    world.member("i-1", joined=False)
+    world.member("i-4", joined=False)
+    world.run()
+    assert world.targets("d") == {"i-1": "Failed", "i-2": "Succeeded", "i-3": "Succeeded", "i-4": "Skipped"}
 
 
-def test_an_event_that_ended_is_not_in_progress_again() -> None:
-    """A late copy of the event's beginning gives no more time; its failure, as after an agent's restart, still counts."""
-    driver = Driver("i-1")
-    driver.request("d1")
-    driver.reach("d1", "i-1", "Install")
-    driver.report("d1", "i-1", "Install", "Succeeded")
-    before = driver.group
-    assert driver.report("d1", "i-1", "Install", "InProgress", budget_ms=3_000_000) == []
-    assert driver.group == before
-    driver.report("d1", "i-1", "Install", "Failed", "agent restart")
-    assert "Install failed: agent restart" in driver.endings()["d1"][1]
+# Blue/green.
 
 
-def test_what_cannot_be_commanded_fails_with_all_that_waits() -> None:
-    driver = Driver("i-1", "i-2", "i-3")
-    driver.request("d1")
-    driver.request("d2")
-    driver.reach("d1", "i-1", "ValidateService")
-    reported = DeploymentStepReported(
-        report_id="r", group="production", instance="i-1", deployment_id="d1", lifecycle_event="ValidateService",
-        status="Succeeded",
-    )  # fmt: skip
-    driver.group, effects = rollout.give_up(driver.group, reported, driver.now_ms, LIMITS, "no key")
-    driver.effects += effects
-    assert driver.endings() == {"d1": ("Failed", "no key"), "d2": ("Failed", "no key")}
-    assert driver.targets("d1") == {"i-1": "Succeeded", "i-2": "Skipped", "i-3": "Skipped"}
-    assert (driver.group.current, driver.group.queue, driver.group.armed_ms) == (None, (), 0)
-    assert driver.commanded() == [("d1", "i-1")]
+def test_new_instances_take_over_in_steps_and_the_old_ones_wait_before_they_end() -> None:
+    world = released(*FOUR, **blue_green(manual=True, keep_minutes=5, steps=(10, 50)))
+
+    def share() -> float:
+        return round(sum(world.traffic.get(each, 0) for each in GREEN) / sum(world.traffic.values()), 2)
+
+    assert (world.deploy("d").status, share()) == ("Ready", 0)
+    assert world.targets("d") == dict.fromkeys(GREEN, "Ready") | dict.fromkeys(FOUR, "Pending")
+    world.signal("d", "switch")
+    for expected in (0.1, 0.5, 1):
+        world.run()
+        assert share() == expected
+        world.wait(10)
+    assert (world.state("d").status, world.traffic, world.retired()) == ("Baking", dict.fromkeys(GREEN, 100), [])
+    world.wait(290)
+    assert (world.state("d").status, world.retired()) == ("Succeeded", [([*FOUR], True)])
+    assert set(world.did("Install")) == set(GREEN)
 
 
-def test_a_timer_that_fires_early_is_set_again() -> None:
-    driver = Driver("i-1")
-    driver.request("d1")
-    driver.now_ms += 30_000
-    driver.seen("i-1")
-    driver.now_ms += 20_000
-    (timer,) = driver.due("d1")
-    assert timer == model.Timer("d1", driver.now_ms + 10_000), "the answer to the command is due then"
+@pytest.mark.parametrize("until", ["ValidateService", "AfterAllowTraffic", "AfterBlockTraffic", "the end"])
+def test_a_stopped_blue_green_deployment_leaves_the_traffic_with_the_old_instances(until: str) -> None:
+    world = released(*FOUR, **blue_green(keep_minutes=5))
+    world.deploy("d", until=until)
+    world.signal("d", "stop", rollback=False)
+    while world.work:
+        world.step(next(iter(world.work)))
+        assert world.traffic
+    assert (world.traffic, world.retired()) == (dict.fromkeys(FOUR, 100), [([*GREEN], False)])
+    assert set(world.did("ApplicationStop")) <= set(GREEN), "the old instances were never stopped"
 
 
-@pytest.mark.parametrize("status", ["Succeeded", "Failed", "InProgress", "Skipped"])
+def test_new_instances_that_nobody_switches_to_are_ended() -> None:
+    world = released("i-1", **blue_green(manual=True))
+    world.deploy("d")
+    world.wait(plan.READY_MINUTES * 60)
+    assert (world.state("d").error_code, world.retired()) == ("TIMEOUT", [([*GREEN], False)])
+
+
+def test_an_old_instance_without_a_living_agent_is_replaced_all_the_same() -> None:
+    world = released("i-1", **blue_green())
+    world.deploy("d", until="BeforeBlockTraffic")
+    world.wait(60)
+    assert world.step("i-1") == "BlockTraffic"
+    world.wait(60)
+    assert (world.state("d").status, set(world.traffic)) == ("Succeeded", set(GREEN))
+
+
+def test_a_new_instance_that_cannot_be_taken_out_again_is_not_ended() -> None:
+    world = released("i-1", **blue_green(keep_minutes=5))
+    world.deploy("d")
+    world.signal("d", "stop")
+    world.run("g-1", at="BlockTraffic")
+    assert world.retired() == [(["g-2"], False)]
+
+
+@pytest.mark.parametrize("stopped", [True, False])
+def test_instances_that_start_after_the_end_of_their_deployment_are_ended(stopped: bool) -> None:
+    world = World("i-1", **blue_green())
+    world.prepares = False
+    world.request("d")
+    world.signal("d", "stop") if stopped else world.wait(LIMITS.prepare_ms / 1000)
+    assert world.state("d").error_code == ("MANUAL_STOP" if stopped else "TIMEOUT")
+    world.prepare(world.of(events.PreparationRequested)[0].spec)
+    assert (world.retired(), world.work) == ([([*GREEN], False)], {})
+
+
+# Time and trust.
+
+
+@pytest.mark.parametrize(
+    ("reports", "every_s", "fails_at_s"),
+    [
+        pytest.param([], 0, 60, id="silence"),
+        pytest.param([("ApplicationStop", "InProgress")], 0, 60, id="silence in a script"),
+        pytest.param([("ApplicationStop", "InProgress")], 15, 301, id="the time that the script may take"),
+        pytest.param([("ApplicationStop", "Succeeded")], 15, 60, id="nothing after an event"),
+        pytest.param([], 15, 3600, id="busy with another deployment"),
+    ],
+)
+def test_every_wait_for_an_agent_has_an_end(reports: list[tuple[str, str]], every_s: int, fails_at_s: int) -> None:
+    world = World("i-1")
+    world.request("d")
+    for second in range(fails_at_s):
+        assert world.state("d").status == "InProgress"
+        for name, status in reports if second % 10 == 0 else ():  # a repeated report gives no more time
+            world.report("i-1", name, status, budget_ms=300_000)
+        if every_s and second % every_s == 0:
+            world.report("i-1", "", "", waits_for="other")
+        world.wait(1)
+    assert "i-1: " in world.state("d").reason
+    assert "no report in time. Check that its agent is running" in world.state("d").reason
+    assert not world.work, "the agent is told to end its work"
+
+
+@pytest.mark.parametrize("comes_back", [True, False])
+def test_agents_get_time_to_reconnect_after_the_system_was_down(comes_back: bool) -> None:
+    world = World("i-1")
+    world.request("d")
+    world.wait(3600, down=True)
+    world.wait(29)
+    if comes_back:
+        world.run()
+    world.wait(1)
+    assert world.state("d").status == ("Succeeded" if comes_back else "Failed")
+
+
+@pytest.mark.parametrize("status", ["Succeeded", "Failed"])
 def test_reports_of_others_than_the_commanded_instance_change_nothing(status: str) -> None:
-    driver = Driver("i-1", "i-2")
-    driver.request("d1")
-    before = driver.group
-    assert driver.report("d1", "i-2", "ValidateService", status) == []
-    assert driver.report("d0", "i-1", "ValidateService", status) == []
-    assert driver.report("d1", "i-1", "Explode", status) == []
-    assert driver.group == before
+    world = World("i-1", "i-2")
+    world.request("d")
+    before = world.group
+    for instance in ("i-2", "stranger"):
+        world.report(instance, "ApplicationStop", status, like="i-1")
+    assert world.group == before
 
 
-@pytest.mark.parametrize("status", ["Succeeded", "Skipped", "InProgress"])
-@pytest.mark.parametrize("reached", appspec.IN_PLACE_NAMES[:-1])
-def test_a_lifecycle_event_counts_only_after_all_before_it(reached: str, status: str) -> None:
-    driver = Driver("i-1", "i-2")
-    driver.request("d1")
-    driver.reach("d1", "i-1", reached)
-    before = driver.group
-    for event in appspec.IN_PLACE_NAMES[appspec.IN_PLACE_NAMES.index(reached) + 1 :]:
-        assert driver.report("d1", "i-1", event, status, budget_ms=3_000_000) == []
-        assert driver.group == before
+@pytest.mark.parametrize("name", [*model.BLOCK[1:], *model.INSTALL, *model.ALLOW])
+def test_a_lifecycle_event_counts_only_after_all_before_it(name: str) -> None:
+    world = World("i-1", **BALANCED)
+    world.request("d")
+    before = world.group
+    world.report("i-1", name, "Succeeded")
+    assert world.group == before
 
 
-def test_a_forgotten_instance_is_left_out() -> None:
-    driver = Driver("i-1", "i-2", "i-3")
-    driver.request("d1")
-    driver.forget("i-3")
-    assert driver.targets("d1")["i-3"] == "Skipped"
-    driver.forget("i-1")
-    assert driver.targets("d1") == {"i-1": "Failed", "i-2": "Skipped", "i-3": "Skipped"}
-    assert driver.group.instances == ("i-2",)
-
-
-def test_applications_of_one_group_take_turns_and_keep_their_own_last_good_revision() -> None:
-    driver = Driver("i-1")
-    driver.request("d1", application="web")
-    driver.request("d2", application="api")
-    assert driver.commanded() == [("d1", "i-1")]
-    driver.succeed("d1", "i-1")
-    driver.report("d2", "i-1", "Install", "Failed")
-    assert "no revision of api has succeeded" in driver.endings()["d2"][1]
-
-
-@pytest.mark.parametrize(("title", "table"), [("deployment", model.DEPLOYMENT), ("instance in it", model.TARGET)])
-def test_the_design_page_draws_the_transition_tables_as_they_are(title: str, table: model.Transitions) -> None:
+def test_the_design_page_has_the_statuses_as_they_are() -> None:
     page = (Path(__file__).parents[3] / "docs" / "internals" / "deployments.md").read_text()
-    head, _, *rows = page[page.index(f"| {title} |") :].split("\n\n")[0].splitlines()
-    inputs = [cell.strip() for cell in head.strip("|").split("|")[1:]]
-    drawn = {}
-    for row in rows:
-        name, *cells = [cell.strip() for cell in row.strip("|").split("|")]
-        drawn.update({(name, by): to for by, to in zip(inputs, cells, strict=True) if to})
-    assert drawn == table
+    for status, following in model.NEXT.items():
+        assert f"| {status} | {', '.join(following)} |" in page
 
 
-INSTANCES = ("i-1", "i-2", "i-3")
-NAMES = ("d1", "d2", "d3", "d1-rollback", "d2-rollback", "d3-rollback")
-
-happenings = st.lists(
-    st.one_of(
-        st.tuples(
-            st.just("request"),
-            st.sampled_from(NAMES[:3]),
-            st.sampled_from(["", "", "", "broken"]),
-            st.sampled_from(["OneAtATime", "AllAtOnce", "1"]),
-        ),
-        st.tuples(st.just("ends"), st.booleans()),
-        st.tuples(st.just("ends"), st.booleans()),
-        st.tuples(
-            st.just("report"),
-            st.sampled_from(NAMES),
-            st.sampled_from(INSTANCES),
-            st.sampled_from(appspec.IN_PLACE_NAMES),
-            st.sampled_from(["InProgress", "Succeeded", "Failed", "Skipped"]),
-        ),
-        st.tuples(st.just("due"), st.sampled_from(NAMES)),
-        st.tuples(st.just("stop"), st.sampled_from(NAMES)),
-        st.tuples(st.just("later"), st.integers(1, 120_000)),
-        st.tuples(st.just("seen"), st.sampled_from(INSTANCES)),
-        st.tuples(st.just("forget"), st.sampled_from(INSTANCES)),
-    ),
-    max_size=40,
+ANY_INSTANCE, ANY_NAME = st.sampled_from([*FOUR, *GREEN]), st.sampled_from(["d1", "d2", "d3"])
+HAPPENINGS = st.one_of(
+    st.tuples(st.just("request"), ANY_NAME, st.sampled_from(["", "HalfAtATime", "1"])),
+    st.tuples(st.just("work"), st.integers(1, 40)),
+    st.tuples(st.just("work"), st.integers(1, 40)),
+    st.tuples(st.just("fail"), ANY_INSTANCE),
+    st.tuples(st.just("signal"), st.sampled_from(["stop", "alarm", "pause", "resume", "switch", "finish"])),
+    st.tuples(st.just("wait"), st.sampled_from([1, 10, 61, 400]), st.booleans()),
+    st.tuples(st.just("member"), st.sampled_from(FOUR), st.booleans()),
 )
 
 
-def apply(driver: Driver, happening: tuple[object, ...]) -> None:
+def apply(world: World, happening: tuple[object, ...]) -> None:
     match happening:
-        case ("request", str(name), str(problem), str(config)):
-            driver.request(name, problem=problem, config=config)
-        case ("ends", bool(well)):
-            current = driver.group.current
-            if current and current.targets:
-                if well:
-                    driver.succeed(current.id, current.targets[-1].instance)
-                else:
-                    driver.report(current.id, current.targets[-1].instance, "ValidateService", "Failed")
-        case ("report", str(name), str(instance), str(event), str(status)):
-            driver.report(name, instance, event, status)
-        case ("due", str(name)):
-            driver.due(name)
-        case ("stop", str(name)):
-            driver.stop(name)
-        case ("later", int(by_ms)):
-            driver.now_ms += by_ms
-        case ("seen", str(instance)):
-            driver.seen(instance)
-        case ("forget", str(instance)):
-            driver.forget(instance)
-
-
-def check(driver: Driver) -> None:
-    commands = driver.commanded()
-    assert len(commands) == len(set(commands)), "no instance is commanded twice for one deployment"
-    current, targets, at_once = driver.group.current, {}, 1
-    for effect in driver.effects:
-        if isinstance(effect, model.DeploymentMoved) and effect.deployment.status == model.IN_PROGRESS:
-            at_once = effect.deployment.at_once
-        if isinstance(effect, model.TargetMoved):
-            targets[effect.deployment_id, effect.instance] = effect.status
-            busy = {each for each, status in targets.items() if status == "InProgress"}
-            assert len(busy) <= at_once, "never more instances at once than the configuration allows"
-    busy = {each for each, status in targets.items() if status == "InProgress"}
-    assert busy == ({(current.id, each.instance) for each in current.targets} if current else set())
-    endings = [
-        effect.deployment.id
-        for effect in driver.effects
-        if isinstance(effect, model.DeploymentMoved) and effect.deployment.status in ENDED
-    ]
-    assert len(endings) == len(set(endings)), "a deployment ends once"
-    if current is None:
-        assert driver.group.queue == (), "nothing waits while nothing runs"
-        assert "Pending" not in targets.values(), "no instance waits for a deployment that is over"
-    else:
-        assert current.targets, "whatever runs waits for an instance"
-        assert driver.group.armed_ms, "and a timer waits with it"
-
-
-@settings(max_examples=300, deadline=None)
-@given(happenings)
-def test_every_history_keeps_the_promises(history: list[tuple[object, ...]]) -> None:
-    driver = Driver(*INSTANCES)
-    for happening in history:
-        good, already = bool(driver.group.last_good), len(driver.effects)
-        apply(driver, happening)
-        check(driver)
-        for effect in driver.effects[already:]:
-            if isinstance(effect, model.DeploymentMoved) and effect.deployment.status in (model.FAILED, model.STOPPED):
-                failed = effect.deployment
-                assert bool(failed.rollback_id) == (good and bool(failed.touched) and not failed.is_repair)
+        case ("request", str(name), str(config)):
+            world.request(name, config)
+        case ("work", int(count)):
+            for number in range(count):
+                if world.work:
+                    world.step(list(world.work)[number % len(world.work)])
+                assert not world.halfway & set(world.traffic), "no instance is half installed and in traffic"
+        case ("fail", str(instance)) if instance in world.work:
+            world.step(instance, fails=True)
+        case ("signal", str(signal)) if world.group.current:
+            world.signal(world.group.current.id, signal)
+        case ("wait", int(seconds), bool(down)):
+            world.wait(seconds, down=down)
+        case ("member", str(instance), bool(joined)):
+            world.member(instance, joined=joined)
 
 
 @settings(max_examples=200, deadline=None)
-@given(happenings)
-def test_an_event_that_comes_twice_changes_nothing_more(history: list[tuple[object, ...]]) -> None:
-    once, twice = Driver(*INSTANCES), Driver(*INSTANCES)
+@given(st.sampled_from(["strict", "aws", "blue/green"]), st.lists(HAPPENINGS, max_size=25))
+def test_every_history_ends_and_an_event_that_comes_twice_changes_nothing(
+    kind: str, history: list[tuple[object, ...]]
+) -> None:
+    groups = {
+        "strict": BALANCED,
+        "aws": BALANCED | AWS,
+        "blue/green": blue_green(manual=True, keep_minutes=5, steps=(50,)),
+    }
+    world = released(*FOUR, **groups[kind])
+    world.twice = True
     for happening in history:
-        if happening[0] == "ends":
-            continue  # it reads the state, so a second time would be another report
-        apply(once, happening)
-        apply(twice, happening)
-        if happening[0] in ("request", "report", "seen"):
-            apply(twice, happening)
-    assert twice.group == once.group
-    assert twice.effects == once.effects
+        if happening[0] == "request" and kind == "blue/green":
+            happening = ("request", "d1", happening[2])
+        apply(world, happening)
+        current = world.group.current
+        assert current is None or current.paused or world.timer_ms, "whatever runs has a timer"
+        assert current is not None or not world.group.queue
+    while world.group.current:
+        world.signal(world.group.current.id, "resume")
+        world.wait(plan.READY_MINUTES * 60)
+    ends = [each.deployment_id for each in world.of(events.DeploymentFinished)]
+    assert sorted(ends) == sorted({each.deployment_id for each in world.of(DeploymentChanged)}), "each ends once"
+    assert all(set(world.targets(name).values()) <= set(model.TARGET_ENDED) for name in ends)
+    commands = [each.command_id for each in world.of(AgentCommand) if each.events]
+    assert len(commands) == len(set(commands))

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import tempfile
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import msgspec
 import pytest
 from tests.functions.deploy.system import hooks
 from tests.support import disks
@@ -16,23 +18,25 @@ from sixfold.files import content_store
 from sixfold.testing import Harness, ManualClock
 from sixfold_events.types.deploy import (
     AgentCommandIssued,
-    AgentSeen,
+    DeployCatalogChanged,
     DeploymentChanged,
     DeploymentFinished,
     DeploymentRequested,
-    DeploymentStepReported,
-    DeploymentTimedOut,
 )
-from sixfold_functions.deploy import appspec, bundle, handlers, settings
+from sixfold_functions.deploy import handlers, settings
+from sixfold_functions.deploy.revision import bundle
 from sixfold_functions.deploy.topics import TOPICS
+
+FUNCTIONS = (handlers.start, handlers.step, handlers.task)
 
 
 @contextlib.asynccontextmanager
 async def group_of(data_dir: Path, *instances: str) -> AsyncIterator[Harness]:
-    """The deploy functions, and a group with these instances."""
-    async with Harness(handlers.start, handlers.step, data_dir=data_dir, topics=TOPICS) as harness:
+    """The deploy functions, and a fleet with these instances."""
+    async with Harness(*FUNCTIONS, data_dir=data_dir, topics=TOPICS) as harness:
         for instance in instances:
-            await harness.publish(AgentSeen(group="production", instance=instance, seen_at_ms=1))
+            document = json.dumps({"instanceName": instance, "fleet": "production"})
+            await harness.publish(DeployCatalogChanged(entry=f"instance/{instance}", document=document))
         await harness.until_idle()
         yield harness
 
@@ -47,24 +51,18 @@ def revision(folder: Path) -> Path:
     return packed
 
 
-async def request(harness: Harness, name: str, folder: Path) -> None:
+async def request(harness: Harness, name: str, folder: Path, **changes: str) -> None:
     artifact = await content_store.FolderObjects(harness.data_dir / "artifacts").put(revision(folder))
-    await harness.publish(
-        DeploymentRequested(
-            deployment_id=name,
-            application="web",
-            group="production",
-            revision="1" * 40,
-            artifact=artifact,
-            creator="pipeline:web-1",
-        )
+    wanted = DeploymentRequested(
+        deployment_id=name, application="web", group="production", revision="1" * 40, artifact=artifact, creator="user"
     )
+    await harness.publish(msgspec.structs.replace(wanted, **changes))
 
 
 async def ended(harness: Harness) -> list[tuple[str, str, str]]:
     """(deployment, status, reason) of what has ended; nothing was parked."""
     await harness.until_idle()
-    for each in (handlers.start, handlers.step):
+    for each in FUNCTIONS:
         assert await harness.dead_letters(each) == []
     return [(e.deployment_id, e.status, e.reason) for e in await harness.emitted(DeploymentFinished)]
 
@@ -113,29 +111,29 @@ async def test_a_deployment_whose_time_ends_while_the_system_is_down_fails_after
         await harness.advance(1)
         [(name, status, reason)] = await ended(harness)
         assert (name, status) == ("d1", "Failed")
-        assert "i-1: no report in time after the command" in reason
+        assert "i-1: ApplicationStop failed: no report in time" in reason
 
 
-async def test_a_deployment_that_ended_has_no_timer(tmp_path: Path) -> None:
+async def test_a_request_that_makes_no_sense_fails_with_what_was_expected(tmp_path: Path) -> None:
+    cases = {
+        "group is 'a b'; expected 1 to 100": {"group": "a b"},
+        "revision is ''; expected 1 to 200": {"revision": ""},
+        "options is not a JSON object": {"options": "[]"},
+        "config is 'some'; expected OneAtATime, ": {"config": "some"},
+        "group 'other' has no instances; fleets with instances: production.": {"group": "other"},
+        "could not be prepared": {"options": '{"autoRollbackConfiguration": 1}'},
+        "expected DISALLOW, OVERWRITE or RETAIN": {"options": '{"fileExistsBehavior": 1}'},
+    }
     async with group_of(tmp_path / "data", "i-1") as harness:
-        await request(harness, "d1", tmp_path / "revision")
-        await harness.until_idle()
-        for event in appspec.IN_PLACE_NAMES:
-            await harness.publish(
-                DeploymentStepReported(
-                    report_id=event, group="production", instance="i-1", deployment_id="d1",
-                    lifecycle_event=event, status="Succeeded",
-                )
-            )  # fmt: skip
-        assert await ended(harness) == [("d1", "Succeeded", "")]
-        await harness.advance(86400)
-        assert await harness.emitted(DeploymentTimedOut) == []
-        assert await ended(harness) == [("d1", "Succeeded", "")]
+        for number, (said, changes) in enumerate(cases.items()):
+            await request(harness, f"d{number}", tmp_path / "revision", **changes)
+            name, status, reason = next(each for each in await ended(harness) if each[0] == f"d{number}")
+            assert (status, said in reason) == ("Failed", True), (name, reason)
 
 
 def test_settings_come_from_the_environment_and_nonsense_is_refused() -> None:
     assert settings.read({}) == settings.Settings()
     assert settings.read({"SIXFOLD_DEPLOY_ANSWER_S": "2.5"}).limits.answer_ms == 2_500
     for value in ("soon", "-1", "0", "nan"):
-        with pytest.raises(UsageError, match="SIXFOLD_DEPLOY_SILENCE_S is"):
-            settings.read({"SIXFOLD_DEPLOY_SILENCE_S": value})
+        with pytest.raises(UsageError, match="SIXFOLD_DEPLOY_ANSWER_S is"):
+            settings.read({"SIXFOLD_DEPLOY_ANSWER_S": value})

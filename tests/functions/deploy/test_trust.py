@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
+import random
 from pathlib import Path
 
 import httpx
@@ -13,11 +14,12 @@ import pytest
 import pytest_asyncio
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from tests.functions.deploy.system import System, hooks
+from tests.support.waiting import eventually
 
 from sixfold.files import credentials
 from sixfold.publisher import Publisher
 from sixfold_events.types.deploy import AgentCommandIssued, AgentSeen, DeploymentStepReported
-from sixfold_functions.deploy import command_queue, registration, signed_command
+from sixfold_functions.deploy import command_queue, registration, routes, signed_command
 from sixfold_functions.deploy.agent.gateway_client import Connection, UnreachableError
 from sixfold_functions.deploy.agent.settings import Settings
 
@@ -27,14 +29,14 @@ HOOK = hooks(AfterInstall='echo ran >> "$INSTANCE_ROOT/count"')
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def payroll(system: System) -> System:
-    """The system, with an agent of the instance i-1 in the group `payroll`."""
+    """The system, with an agent of the instance i-1 in the fleet `payroll`."""
     await system.start_agent("i-1", "payroll")
     return system
 
 
-def http(system: System, instance: str, group: str = "production") -> httpx.AsyncClient:
+def http(system: System, instance: str, fleet: str = "production") -> httpx.AsyncClient:
     """A client that shows the credential of this instance."""
-    headers = system.as_instance(instance, group)
+    headers = system.as_instance(instance, fleet)
     return httpx.AsyncClient(base_url=system.url, trust_env=False, headers=headers, timeout=40)
 
 
@@ -86,7 +88,7 @@ async def test_whoever_listens_where_the_gateway_was_gets_no_secret_of_an_instan
 
 async def test_an_agent_sees_its_own_commands_only(system: System) -> None:
     operator = {"Authorization": f"Bearer {credentials.token(credentials.bootstrap(system.data_dir))}"}
-    query = "?group=production&after=-1&wait=0"
+    query = "?after=-1&wait=0"
     async with http(system, "own") as own, httpx.AsyncClient(base_url=system.url, trust_env=False) as client:
         assert (await own.get(f"/deploy/agents/own/commands{query}")).json() == {"commands": []}
         for method, path in (
@@ -100,10 +102,8 @@ async def test_an_agent_sees_its_own_commands_only(system: System) -> None:
 
 
 async def test_an_instance_is_in_the_group_of_its_credential_whatever_it_says(payroll: System) -> None:
-    async with http(payroll, "i-3") as client:
-        refused = await client.get("/deploy/agents/i-3/commands?group=payroll&after=-1&wait=0")
-        assert refused.status_code == 403
-        assert "instance 'i-3' is in group 'production', not in 'payroll'" in refused.json()["detail"]
+    async with http(payroll, "i-0") as client:
+        assert (await client.get("/deploy/agents/i-0/commands?group=payroll&fleet=payroll")).status_code == 200
     assert (await payroll.deploy("grouped", HOOK, group="payroll")).status == "Succeeded"
     assert (await commanded(payroll, "grouped")).instance == "i-1"
 
@@ -120,65 +120,77 @@ async def test_an_artifact_is_given_only_to_an_instance_that_is_to_install_it(pa
 
 
 async def test_what_an_instance_reports_is_its_own_in_its_own_group(payroll: System) -> None:
-    report = {"deployment_id": "claimed", "lifecycle_event": "AfterInstall", "status": "Failed"}
-    async with http(payroll, "i-4") as client:
-        for _ in range(2):
-            assert (await client.post("/deploy/agents/i-4/reports", json=report)).status_code == 204
-    made_up = [each for each in await payroll.events(DeploymentStepReported) if each.deployment_id == "claimed"]
-    assert {(each.group, each.instance, each.report_id) for each in made_up} == {
-        ("production", "i-4", "claimed/i-4/AfterInstall/Failed")
-    }
-    assert (await payroll.deploy("claimed", HOOK, group="payroll")).status == "Succeeded"
-    assert await payroll.steps("claimed", "i-4") == []
+    async with http(payroll, "victim", "victims") as victim, http(payroll, "i-4") as other:
+        await victim.get("/deploy/agents/victim/commands")
+        await payroll.request("claimed", await payroll.store(HOOK), group="victims")
+        command = json.loads((await commanded(payroll, "claimed")).payload)
+        report = {name: command[name] for name in ("group_id", "deployment_id", "command_id")} | {"status": "Failed"}
+        for name, client in (("i-4", other), ("victim", victim)):
+            answer = await client.post(f"/deploy/agents/{name}/reports", json=[{**report, "message": f"says {name}"}])
+            assert answer.status_code == 204
+    assert "failed: says victim" in (await payroll.finished("claimed")).reason
 
 
 async def test_an_instance_that_was_moved_gets_no_commands_of_its_old_group(system: System) -> None:
     async with http(system, "mover", "old") as client:
-        await client.get("/deploy/agents/mover/commands?group=old&after=-1&wait=0")
-        await system.eventually(AgentSeen, lambda each: each.instance == "mover")
+        await client.get("/deploy/agents/mover/commands")
         await system.request("moved", await system.store(HOOK), group="old")
         artifact = (await commanded(system, "moved")).artifact
-        registration.register(system.data_dir, "mover", "new")
-        assert (await client.get("/deploy/agents/mover/commands?group=old&after=-1&wait=0")).status_code == 403
-        moved = await client.get("/deploy/agents/mover/commands?group=new&after=-1&wait=0")
-        assert moved.json() == {"commands": []}
+        await registration.register(system.process, "mover", fleet="new")
+
+        async def told_to_stop() -> bool:
+            found = (await client.get("/deploy/agents/mover/commands")).json()["commands"]
+            return [json.loads(base64.b64decode(each["payload"]))["events"] for each in found] == [[]]
+
+        await eventually(told_to_stop, "the only command is to stop")
         assert (await client.get(f"/deploy/artifacts/{artifact}")).status_code == 403
 
 
-async def test_an_instance_whose_credential_names_no_group_is_told_what_to_do(system: System) -> None:
-    token = credentials.token(credentials.create(system.data_dir, kind="agent", name="i-5"))
-    async with httpx.AsyncClient(base_url=system.url, trust_env=False) as client:
-        path = "/deploy/agents/i-5/commands?group=production&after=-1&wait=0"
-        refused = await client.get(path, headers={"Authorization": f"Bearer {token}"})
-    assert refused.status_code == 403
-    assert "`sixfold deploy register i-5 --group GROUP`" in refused.json()["detail"]
+async def test_downloads_take_turns(payroll: System, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Those who do not read hold their turn. The next one is told to ask again, and gets a turn that ends."""
+    artifact = await payroll.process.objects.put(random.Random(1).randbytes(32 << 20))
+    monkeypatch.setattr(routes, "DOWNLOAD_WAIT_S", 0.05)
+    operator = {"Authorization": f"Bearer {credentials.token(credentials.bootstrap(payroll.data_dir))}"}
+    async with httpx.AsyncClient(base_url=payroll.url, trust_env=False, headers=operator, timeout=60) as client:
+
+        async def begin() -> httpx.Response:
+            return await client.send(client.build_request("GET", f"/deploy/artifacts/{artifact}"), stream=True)
+
+        async def is_served() -> bool:
+            return (await client.get(f"/deploy/artifacts/{artifact}")).status_code == 200
+
+        begun = [await begin() for _ in range(routes.DOWNLOADS_MAX + 1)]
+        assert [each.status_code for each in begun] == [200] * routes.DOWNLOADS_MAX + [503]
+        for each in begun:
+            await each.aclose()
+        await eventually(is_served, "a turn is free again")
 
 
 async def test_nonsense_is_refused_with_what_was_expected(system: System) -> None:
-    report = {"deployment_id": "d", "lifecycle_event": "Install", "status": "Failed"}
+    report = {"group_id": "g", "deployment_id": "d", "command_id": "c", "status": "Failed"}
     async with http(system, "i-6") as client:
         for query, said in (("after=x&wait=0", "expected after=NUMBER"), ("after=1&wait=-5", "wait=SECONDS")):
-            answer = await client.get(f"/deploy/agents/i-6/commands?group=production&{query}")
+            answer = await client.get(f"/deploy/agents/i-6/commands?{query}")
             assert answer.status_code == 400
             assert said in answer.json()["detail"]
         for body, status in (
-            (b"{", 400),
-            (json.dumps({**report, "status": "Maybe"}).encode(), 400),
-            (json.dumps({**report, "log_tail": "x" * 2049}).encode(), 400),
-            (json.dumps({**report, "surprise": 1}).encode(), 400),
-            (json.dumps({**report, "group": "payroll"}).encode(), 400),
-            (json.dumps({**report, "message": "x" * 70_000}).encode(), 413),
-            (json.dumps(report).encode(), 204),
+            (report, 400),
+            ([{**report, "status": "Maybe"}], 400),
+            ([{**report, "log_tail": "x" * 2049}], 400),
+            ([{**report, "instance": "other"}], 400),
+            ([report] * 33, 400),
+            ([{**report, "lifecycle_event": "BlockTraffic"}], 403),
+            ([{**report, "message": "x" * 1_100_000}], 413),
+            ([report], 204),
         ):
-            assert (await client.post("/deploy/agents/i-6/reports", content=body)).status_code == status
-    (stored,) = [each for each in await system.events(DeploymentStepReported) if each.instance == "i-6"]
-    assert (stored.group, stored.status) == ("production", "Failed")
+            assert (await client.post("/deploy/agents/i-6/reports", json=body)).status_code == status
+    assert len([each for each in await system.events(DeploymentStepReported) if each.instance == "i-6"]) == 1
 
 
 async def test_a_poll_waits_for_a_command_and_is_answered_when_the_gateway_stops(system: System) -> None:
     """Another gateway, which hears of the command a moment later, gives its artifact, too."""
     async with http(system, "poller", "polling") as client:
-        path = "/deploy/agents/poller/commands?group=polling&wait=25&after="
+        path = "/deploy/agents/poller/commands?wait=25&after="
         polling = asyncio.create_task(client.get(path + "-1"))
         await system.eventually(AgentSeen, lambda each: each.instance == "poller")
         await system.request("polled", await system.store(HOOK), group="polling")
@@ -187,8 +199,7 @@ async def test_a_poll_waits_for_a_command_and_is_answered_when_the_gateway_stops
         assert (payload["deployment_id"], payload["instance"]) == ("polled", "poller")
 
         later = command_queue.AgentCommandQueue(system.process)
-        recipient = command_queue.Recipient("polling", "poller")
-        asking = asyncio.create_task(later.may_download(recipient, payload["artifact"]))
+        asking = asyncio.create_task(later.may_download("poller", payload["artifact"]))
         await asyncio.sleep(0)
         assert not asking.done()
         await later.start()

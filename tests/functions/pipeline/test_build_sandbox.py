@@ -57,7 +57,7 @@ def run_as(user: str, data_dir: Path, script: str) -> str:
 def test_a_build_sees_its_own_files_and_no_others(user: str, data_dir: Path) -> None:
     seen = run_as(user, data_dir, f"find {data_dir}")
     found = {line.removeprefix(f"{data_dir}/") for line in seen.splitlines() if line.startswith(f"{data_dir}/")}
-    found.discard(f"pipeline/1/tmp/{data_dir.name}")  # /tmp is there, and this data folder lies in it
+    found = {each for each in found if not each.startswith("pipeline/1/tmp/")}  # mount points of what lies in /tmp
     own = ("git/own.git", "pipeline/1/home", "pipeline/1/tmp", "pipeline/1/work")
     assert found == {*own, "git", "pipeline", "pipeline/1"}
     assert "Permission denied" in run_as(user, data_dir, "cat /etc/shadow")

@@ -1,0 +1,1 @@
+"""`sixfold deploy …`: the commands for deployments, groups, instances, load balancers and alarms."""

@@ -1,0 +1,242 @@
+"""`sixfold deploy group …`: sets, lists and deletes deployment groups."""
+
+from __future__ import annotations
+
+import copy
+import re
+import uuid
+from typing import Annotated, Any
+
+import typer
+from rich.table import Table
+
+from sixfold.cli import output
+from sixfold.errors import UsageError
+from sixfold.process import Process
+from sixfold_functions.deploy import catalog, client, model, plan
+from sixfold_functions.deploy.cli import instances, shared
+
+app = typer.Typer(
+    no_args_is_help=True,
+    help="Deployment groups: the instances of an application, and how releases reach them.",
+    epilog="Example:  sixfold deploy group list",
+)
+ApplicationArgument = Annotated[str, typer.Argument(help="Name of the application.")]
+GroupArgument = Annotated[str, typer.Argument(help="Name of the deployment group.")]
+NONE = "none"
+"""The value of an option that removes a setting."""
+_BLUE_GREEN = "Blue/green"
+
+
+@app.command("set")
+def set_(
+    ctx: typer.Context,
+    application: ApplicationArgument,
+    group: GroupArgument,
+    fleet: Annotated[str, typer.Option(help="The fleet with its instances. A new group has that of its name.")] = "",
+    tag: Annotated[
+        list[str] | None, typer.Option(help="KEY=VALUE. Selects the instances that have all these tags. Repeatable.")
+    ] = None,
+    config: Annotated[str, typer.Option(help=f"How many instances at a time: {plan.CONFIGS}.")] = "",
+    balancer: Annotated[str, typer.Option(help=f"The load balancer in front of the instances, or `{NONE}`.")] = "",
+    alarm: Annotated[
+        list[str] | None, typer.Option(help=f"An alarm that stops deployments, or `{NONE}`. Repeatable.")
+    ] = None,
+    rollback: Annotated[
+        bool | None, typer.Option(help="Whether deployments that fail or are stopped are rolled back.")
+    ] = None,
+    blue_green: Annotated[
+        bool | None, typer.Option("--blue-green/--in-place", help="Whether a release replaces the instances.")
+    ] = None,
+    steps: Annotated[
+        str,
+        typer.Option(
+            help=f"Percentages of the traffic that the new instances get first, such as 10,50, or `{NONE}`.",
+            rich_help_panel=_BLUE_GREEN,
+        ),
+    ] = "",
+    step_seconds: Annotated[
+        float | None, typer.Option(help="Duration of a step (60).", min=0, max=86_400, rich_help_panel=_BLUE_GREEN)
+    ] = None,
+    manual_switch: Annotated[
+        bool | None,
+        typer.Option(help="Whether the traffic waits for `sixfold deploy continue`.", rich_help_panel=_BLUE_GREEN),
+    ] = None,
+    keep_old_minutes: Annotated[
+        int | None,
+        typer.Option(
+            help="How long the old instances wait for a rollback (0).", min=0, max=2880, rich_help_panel=_BLUE_GREEN
+        ),
+    ] = None,
+    as_json: output.JsonOption = False,
+) -> None:
+    """Create a deployment group, or change it. Settings that are not named stay as they are.
+
+    Example:  sixfold deploy group set web production --balancer web --config HalfAtATime
+    """
+    for what, name in (("application", application), ("group", group)):
+        if not catalog.NAME.fullmatch(name):
+            raise UsageError(f"{what} is {name[:120]!r}; expected {catalog.NAMES}")
+
+    async def store(process: Process) -> dict[str, Any]:
+        known = await catalog.read(process)
+        owner = known.application(application) or catalog.new_application(
+            application, str(uuid.uuid4()), process.clock.now()
+        )
+        found = known.group(application, group)
+        changed = copy.deepcopy(found) if found else catalog.new_group(owner["applicationId"], group, str(uuid.uuid4()))
+        _select(changed, fleet, instances.tags_of(tag or ()))
+        if config:
+            changed["deploymentConfigName"] = await check_config(process, config)
+        _set_safety(changed, known, alarm or [], rollback=rollback)
+        _set_style(changed, known, balancer, blue_green=blue_green)
+        _set_switch(changed, steps, step_seconds, keep_old_minutes, manual=manual_switch)
+        changes: list[catalog.Change] = [("group", changed["deploymentGroupId"], changed)]
+        if known.application(application) is None:
+            changes.insert(0, ("application", owner["applicationId"], owner))
+        await catalog.write(process, *changes)
+        return _row_of(known, changed)
+
+    row = shared.run(ctx, store)
+    output.show(row, as_json=as_json, render=lambda: _table([row]))
+
+
+async def check_config(process: Process, name: str) -> str:
+    """Returns the full name of a deployment configuration; empty for no name. Raises UsageError for an unknown one."""
+    try:
+        return name and str(plan.config_of(name, (await catalog.read(process)).all("config"))["deploymentConfigName"])
+    except plan.CannotBeginError as error:
+        raise UsageError(f"--{error}") from None
+
+
+def _select(group: catalog.Document, fleet: str, tags: dict[str, str]) -> None:
+    if fleet or tags:
+        for member in catalog.SELECTORS:
+            group.pop(member, None)
+    if fleet:
+        group["autoScalingGroups"] = [{"name": fleet}]
+    if tags:
+        lists = [[{"Key": key, "Value": value, "Type": "KEY_AND_VALUE"}] for key, value in tags.items()]
+        group["onPremisesTagSet"] = {"onPremisesTagSetList": lists}
+
+
+def _set_safety(group: catalog.Document, known: catalog.Catalog, alarms: list[str], *, rollback: bool | None) -> None:
+    if alarms:
+        names = [_existing(known, "alarm", each) for each in alarms if each != NONE]
+        group["alarmConfiguration"] = {"enabled": bool(names), "alarms": [{"name": each} for each in names]}
+    if rollback is not None:
+        group["autoRollbackConfiguration"] = {"enabled": rollback, "events": [*catalog.ROLLBACK_EVENTS]}
+
+
+def _set_style(group: catalog.Document, known: catalog.Catalog, balancer: str, *, blue_green: bool | None) -> None:
+    style = group.setdefault(
+        "deploymentStyle", {"deploymentType": "IN_PLACE", "deploymentOption": "WITHOUT_TRAFFIC_CONTROL"}
+    )
+    if balancer == NONE:
+        group.pop("loadBalancerInfo", None)
+        style["deploymentOption"] = "WITHOUT_TRAFFIC_CONTROL"
+    elif balancer:
+        group["loadBalancerInfo"] = {"targetGroupInfoList": [{"name": _existing(known, "balancer", balancer)}]}
+        style["deploymentOption"] = "WITH_TRAFFIC_CONTROL"
+    if blue_green is not None:
+        style["deploymentType"] = "BLUE_GREEN" if blue_green else "IN_PLACE"
+    if style["deploymentType"] == "BLUE_GREEN" and style["deploymentOption"] != "WITH_TRAFFIC_CONTROL":
+        raise UsageError("a blue/green group needs a load balancer; add --balancer NAME, or use --in-place")
+
+
+def _set_switch(
+    group: catalog.Document, steps: str, step_s: float | None, keep_minutes: int | None, *, manual: bool | None
+) -> None:
+    if group["deploymentStyle"]["deploymentType"] != "BLUE_GREEN":
+        if steps or (step_s, keep_minutes, manual) != (None, None, None):
+            raise UsageError(
+                "steps, the manual switch and old instances exist only in blue/green groups; add --blue-green"
+            )
+        return
+    extras, given = group.setdefault("sixfold", {}), group.setdefault("blueGreenDeploymentConfiguration", {})
+    given.setdefault("greenFleetProvisioningOption", {"action": "COPY_AUTO_SCALING_GROUP"})
+    old = given.setdefault("terminateBlueInstancesOnDeploymentSuccess", {"action": "TERMINATE"})
+    if keep_minutes is not None:
+        old.update(action="TERMINATE", terminationWaitTimeInMinutes=keep_minutes)
+    if manual is not None:
+        given["deploymentReadyOption"] = {"actionOnTimeout": "STOP_DEPLOYMENT" if manual else "CONTINUE_DEPLOYMENT"}
+    if step_s is not None:
+        extras["stepS"] = step_s
+    if steps:
+        extras["trafficSteps"] = [] if steps == NONE else _percentages(steps)
+
+
+def _percentages(text: str) -> list[int]:
+    found = [int(each) for each in text.split(",")] if re.fullmatch(r"[1-9][0-9]?(,[1-9][0-9]?)*", text) else []
+    if not found or found != sorted(set(found)):
+        raise UsageError(f"--steps is {text[:80]!r}; expected rising percentages from 1 to 99, for example 10,50")
+    return found
+
+
+def _existing(known: catalog.Catalog, kind: catalog.Kind, name: str) -> str:
+    if name not in known.all(kind):
+        raise UsageError(f"there is no {kind} {name[:120]!r}; create it with `sixfold deploy {kind} create`")
+    return name
+
+
+@app.command("list")
+def list_(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
+    """List the deployment groups of all applications.
+
+    Example:  sixfold deploy group list
+    """
+    known = shared.run(ctx, catalog.read)
+    rows = [_row_of(known, each) for each in known.all("group").values()]
+    rows.sort(key=lambda each: (each["application"], each["group"]))
+    output.show(rows, as_json=as_json, render=lambda: _table(rows))
+
+
+def _row_of(known: catalog.Catalog, group: catalog.Document) -> dict[str, Any]:
+    style, alarms = group.get("deploymentStyle", {}), group.get("alarmConfiguration", {})
+    return {
+        "application": known.all("application").get(group["applicationId"], {}).get("applicationName", ""),
+        "group": group["deploymentGroupName"],
+        "instances": [each["instanceName"] for each in known.selected(group)],
+        "style": "blue/green" if style.get("deploymentType") == "BLUE_GREEN" else "in place",
+        "config": group["deploymentConfigName"].removeprefix(plan.PREFIX),
+        "balancers": plan.balancers_of(group),
+        "alarms": [each.get("name", "") for each in alarms.get("alarms", ())] if alarms.get("enabled") else [],
+        "rollback": bool(group.get("autoRollbackConfiguration", {}).get("enabled")),
+        "settings": group,
+    }
+
+
+def _table(rows: list[dict[str, Any]]) -> Table:
+    drawn = Table("application", "group", "instances", "style", "config", "balancer", "alarms", "rollback")
+    for row in rows:
+        names = (row["application"], row["group"], str(len(row["instances"])), row["style"], row["config"])
+        lists = (", ".join(row["balancers"]), ", ".join(row["alarms"]))
+        drawn.add_row(*map(output.literal, (*names, *lists)), "yes" if row["rollback"] else "no")
+    return output.fit(drawn, "rollback")
+
+
+@app.command()
+def delete(
+    ctx: typer.Context, application: ApplicationArgument, group: GroupArgument, as_json: output.JsonOption = False
+) -> None:
+    """Delete a deployment group. Its instances keep what is installed.
+
+    Example:  sixfold deploy group delete web staging
+    """
+
+    async def remove(process: Process) -> None:
+        found = (await catalog.read(process)).group(application, group)
+        if found is None:
+            raise UsageError(
+                f"{application!r} has no group {group!r}; list the groups with `sixfold deploy group list`"
+            )
+        for each in (await client.history(process)).newest_first(found["deploymentGroupId"]):
+            if each.status not in model.ENDED:
+                raise UsageError(
+                    f"a deployment is {each.status}; wait, or run `sixfold deploy stop {each.deployment_id}`"
+                )
+        await catalog.write(process, ("group", found["deploymentGroupId"], None))
+
+    shared.run(ctx, remove)
+    said = output.literal(f"Group {group} of {application} was deleted")
+    output.show({"application": application, "group": group, "deleted": True}, as_json=as_json, render=lambda: said)

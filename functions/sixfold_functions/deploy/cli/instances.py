@@ -1,0 +1,180 @@
+"""Commands of `sixfold deploy` for instances: register, list and forget them, and give them roles."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Annotated, Any
+
+import typer
+from rich.table import Table
+
+from sixfold.cli import base, output
+from sixfold.errors import UsageError
+from sixfold.process import Process
+from sixfold_functions.deploy import catalog, client, registration
+from sixfold_functions.deploy.cli import shared
+
+app = typer.Typer()
+InstanceArgument = Annotated[str, typer.Argument(help="Name of the instance.")]
+
+
+def tags_of(pairs: Iterable[str]) -> dict[str, str]:
+    """Parses options of the form KEY=VALUE. Raises UsageError."""
+    found = {}
+    for pair in pairs:
+        key, equals, value = pair.partition("=")
+        if not (equals and 0 < len(key) <= 128 and len(value) <= 256):
+            raise UsageError(f"--tag is {pair[:120]!r}; expected KEY=VALUE, with up to 128 and 256 characters")
+        found[key] = value
+    return found
+
+
+@app.command()
+def instances(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
+    """List instances with their fleets, tags and instance profiles.
+
+    Example:  sixfold deploy instances
+    """
+    from sixfold_functions.iam.client import instance_profiles
+
+    async def collect() -> list[dict[str, Any]]:
+        async with base.process(ctx) as process:
+            known, profiles = await catalog.read(process), await instance_profiles(process)
+            seen = await client.last_seen(process)
+        return [
+            {
+                "instance": name,
+                "fleet": each.get("fleet", ""),
+                "tags": {tag["Key"]: tag.get("Value", "") for tag in each.get("tags", ())},
+                "profile": profiles.get(name, ""),
+                "last_seen_at_ms": seen.get(name) if each.get("hasAgent") else None,
+            }
+            for name, each in sorted(known.all("instance").items())
+        ]
+
+    rows = base.run(collect())
+
+    def table() -> Table:
+        drawn = Table("instance", "fleet", "tags", "profile", "agent last seen")
+        for row in rows:
+            tags = " ".join(f"{key}={value}" for key, value in row["tags"].items())
+            seen = shared.when(row["last_seen_at_ms"]) if row["last_seen_at_ms"] else "never"
+            drawn.add_row(*map(output.literal, (row["instance"], row["fleet"], tags, row["profile"], seen)))
+        return output.fit(drawn)
+
+    output.show(rows, as_json=as_json, render=table)
+
+
+@app.command()
+def register(
+    ctx: typer.Context,
+    instance: InstanceArgument,
+    fleet: Annotated[str, typer.Option(help="Its fleet. Default: the current one; none for a new instance.")] = "",
+    tag: Annotated[
+        list[str] | None,
+        typer.Option(help="KEY=VALUE. `Address` is its IP address for load balancers, `Zone` its zone. Repeatable."),
+    ] = None,
+    as_json: output.JsonOption = False,
+) -> None:
+    """Register an instance, or change its fleet or tags.
+
+    Creates the credential that the instance's agent needs. A registered instance keeps its credential.
+
+    Example:  sixfold deploy register i-4 --fleet staging --tag Address=10.0.0.7
+    """
+    from sixfold_functions.deploy import signed_command
+
+    async def store(process: Process) -> dict[str, str]:
+        credential = await registration.register(process, instance, fleet=fleet, tags=tags_of(tag or ()))
+        return {
+            "instance": instance,
+            "fleet": (await catalog.read(process)).all("instance")[instance].get("fleet", ""),
+            "credential": str(credential),
+            "public_key": str(signed_command.ensure(process.data_dir)),
+        }
+
+    told = shared.run(ctx, store)
+    where = f"is in fleet [bold]{told['fleet']}[/bold]" if told["fleet"] else "is in no fleet; groups select it by tags"
+    output.show(
+        told,
+        as_json=as_json,
+        render=lambda: (
+            f"Instance [bold]{instance}[/bold] {where}. Its agent needs {told['credential']} (secret) and "
+            f"{told['public_key']}:\npython -m sixfold_functions.deploy.agent --instance {instance} --gateway URL "
+            "--folder FOLDER --credential FILE --public-key FILE"
+        ),
+    )
+
+
+@app.command()
+def forget(ctx: typer.Context, instance: InstanceArgument, as_json: output.JsonOption = False) -> None:
+    """Remove a dead instance from its groups, with its tags and its instance profile.
+
+    If its agent connects again, the instance returns to its fleet and gets the last good revisions.
+
+    Example:  sixfold deploy forget i-1
+    """
+    from sixfold_functions.iam.client import disassociate_profile
+
+    async def remove() -> None:
+        async with base.process(ctx) as process:
+            known = sorted((await catalog.read(process)).all("instance"))
+            if instance not in known:
+                named = ", ".join(known[:50]) or "none"
+                raise UsageError(f"there is no instance {instance!r}; registered instances: {named}")
+            await disassociate_profile(process, [instance])
+            await catalog.write(process, ("instance", instance, None))
+
+    base.run(remove())
+    said = f"Instance [bold]{output.literal(instance)}[/bold] was removed from its groups"
+    output.show({"instance": instance, "forgotten": True}, as_json=as_json, render=lambda: said)
+
+
+@app.command("give-profile")
+def give_profile(
+    ctx: typer.Context,
+    profile: Annotated[
+        str, typer.Argument(help="Instance profile. Create one with `sixfold role create --for-instances`.")
+    ],
+    instances: Annotated[list[str], typer.Argument(help="Instances. The profile replaces their current one.")],
+    as_json: output.JsonOption = False,
+) -> None:
+    """Associate an instance profile with instances.
+
+    In later deployments, the scripts on these instances get credentials for the role in the profile.
+
+    Example:  sixfold deploy give-profile web i-1 i-2 i-3
+    """
+
+    from sixfold_functions.iam.client import associate_profile
+
+    async def give() -> None:
+        async with base.process(ctx) as process:
+            await associate_profile(process, profile, instances)
+
+    base.run(give())
+    told = {"profile": profile, "instances": instances}
+    output.show(told, as_json=as_json, render=lambda: f"{', '.join(instances)}: profile [bold]{profile}[/bold]")
+
+
+@app.command("take-profile")
+def take_profile(
+    ctx: typer.Context,
+    instances: Annotated[list[str], typer.Argument(help="Instances that have a profile.")],
+    as_json: output.JsonOption = False,
+) -> None:
+    """Remove the instance profiles from instances.
+
+    The instances get no new credentials. Credentials that they already have expire within an hour.
+
+    Example:  sixfold deploy take-profile i-1
+    """
+
+    from sixfold_functions.iam.client import disassociate_profile
+
+    async def take() -> None:
+        async with base.process(ctx) as process:
+            await disassociate_profile(process, instances)
+
+    base.run(take())
+    output.show({"instances": instances}, as_json=as_json, render=lambda: f"{', '.join(instances)}: no profile")

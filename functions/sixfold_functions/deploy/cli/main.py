@@ -1,0 +1,422 @@
+"""`sixfold deploy …`: creates, shows and steers deployments."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import secrets
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Annotated, Any
+
+import msgspec
+import typer
+from rich.table import Table
+
+from sixfold.cli import base, output
+from sixfold.errors import SixfoldError, UsageError
+from sixfold.process import Process
+from sixfold_events.types.deploy import DeploymentChanged, DeploymentRequested
+from sixfold_functions.deploy import catalog, client, model, plan
+from sixfold_functions.deploy.cli import alarms, groups, instances, shared, traffic
+from sixfold_functions.deploy.cli import watch as views
+from sixfold_functions.deploy.cli.shared import SOURCE, DeploymentArgument
+
+app = typer.Typer(
+    no_args_is_help=True, help="Deployments to the instances of a group.", epilog="Example:  sixfold deploy list"
+)
+WaitOption = Annotated[
+    bool, typer.Option("--wait", help="Wait until the deployment ends. The exit code is 1 if it did not succeed.")
+]
+TimeoutOption = Annotated[float, typer.Option("--timeout", help="Maximum wait in seconds.", min=1)]
+_FROM = "Revision (give one place)"
+_BUNDLE_TYPES = {".zip": "zip", ".tar": "tar", ".tgz": "tgz", ".tar.gz": "tgz"}
+
+
+class StillRunningError(SixfoldError):
+    """The deployment did not end within the timeout. It is still running."""
+
+
+@app.command()
+def create(
+    ctx: typer.Context,
+    group: Annotated[str, typer.Option(help="Deployment group. A new one gets the fleet with its name.")],
+    application: Annotated[str, typer.Option(help="Name of the application.")],
+    directory: Annotated[Path | None, typer.Option(help="A folder with appspec.yml.", rich_help_panel=_FROM)] = None,
+    repository: Annotated[str, typer.Option(help="A repository of `sixfold git`.", rich_help_panel=_FROM)] = "",
+    github: Annotated[str, typer.Option(help="OWNER/REPOSITORY on GitHub.", rich_help_panel=_FROM)] = "",
+    s3: Annotated[str, typer.Option(help="s3://BUCKET/KEY of a zip, tar or tgz file.", rich_help_panel=_FROM)] = "",
+    commit: Annotated[
+        str, typer.Option(help="The commit: its id for --github; also a branch or tag for --repository (HEAD).")
+    ] = "",
+    sha256: Annotated[str, typer.Option(help="The digest that the file of --s3 or --github must have.")] = "",
+    revision: Annotated[str, typer.Option(help="Name of the revision. Default: its commit, or a hash.")] = "",
+    appspec: Annotated[str, typer.Option(help="Path of the AppSpec in the revision.")] = "appspec.yml",
+    config: Annotated[
+        str, typer.Option(help=f"How many instances at a time: {plan.CONFIGS}. Default: as the group says.")
+    ] = "",
+    replace_with: Annotated[
+        str, typer.Option(help="Blue/green: the fleet that takes over. Default: a copy of the group's fleet.")
+    ] = "",
+    ignore_application_stop_failures: Annotated[
+        bool,
+        typer.Option(
+            "--ignore-application-stop-failures", help="Continue if a script of the installed revision fails."
+        ),
+    ] = False,
+    wait: WaitOption = False,
+    timeout_s: TimeoutOption = 3600.0,
+    as_json: output.JsonOption = False,
+) -> None:
+    """Deploy a revision to the instances of a group.
+
+    Example:  sixfold deploy create --group production --application web --directory examples/05-web-service --wait
+    """
+    if sum(map(bool, (directory, repository, github, s3))) != 1:
+        raise UsageError("expected exactly one of --directory, --repository, --github and --s3")
+    if commit and not (repository or github):
+        raise UsageError("--commit is for --repository and --github; name other revisions with --revision")
+    if sha256 and not ((github or s3) and re.fullmatch(r"[0-9a-f]{64}", sha256)):
+        raise UsageError(f"--sha256 is {sha256[:80]!r}; expected 64 hexadecimal digits, with --s3 or --github")
+    location = _location_of(github, commit, s3)
+    options: dict[str, Any] = {"sha256": sha256} if sha256 else {}
+    if replace_with:
+        options["targetInstances"] = {"autoScalingGroups": [replace_with]}
+
+    async def ask(process: Process) -> DeploymentChanged:
+        await groups.check_config(process, config)
+        artifact, name = "", commit or sha256 or "s3"
+        if directory:
+            artifact = await _stored(process, directory)
+            name = _commit_of(directory) or artifact[:40]
+        elif repository:
+            artifact, name = await _stored_commit(process, repository, commit or "HEAD")
+        wanted = DeploymentRequested(
+            deployment_id=model.deployment_id_of(secrets.token_hex()),
+            application=application,
+            group=group,
+            revision=revision or name,
+            artifact=artifact,
+            appspec=appspec,
+            creator="user",
+            ignore_application_stop_failures=ignore_application_stop_failures,
+            config=config,
+            location=json.dumps(location) if location else "",
+            options=json.dumps(options) if options else "",
+        )
+        created = await client.create(process, wanted, source=SOURCE)
+        return await _ended(process, created, timeout_s, quiet=as_json) if wait else created
+
+    _report(shared.run(ctx, ask), as_json=as_json)
+
+
+def _location_of(github: str, commit: str, s3: str) -> dict[str, Any]:
+    """Returns CodeDeploy's `RevisionLocation`; empty for a revision on this machine."""
+    if github:
+        if not re.fullmatch(r"[0-9a-f]{40}", commit):
+            raise UsageError(f"--commit is {commit[:80]!r}; --github needs a commit id of 40 hexadecimal digits")
+        return {"revisionType": "GitHub", "gitHubLocation": {"repository": github, "commitId": commit}}
+    if not s3:
+        return {}
+    found = re.fullmatch(r"s3://([^/]+)/(.+)", s3)
+    kind = next((kind for ending, kind in _BUNDLE_TYPES.items() if s3.endswith(ending)), "")
+    if not (found and kind):
+        raise UsageError(f"--s3 is {s3[:200]!r}; expected s3://BUCKET/KEY that ends with {', '.join(_BUNDLE_TYPES)}")
+    return {"revisionType": "S3", "s3Location": {"bucket": found[1], "key": found[2], "bundleType": kind}}
+
+
+async def _stored(process: Process, directory: Path) -> str:
+    from sixfold_functions.deploy.revision import bundle
+
+    with tempfile.NamedTemporaryFile(prefix="sixfold-deploy-") as file:
+        bundle.pack(directory, Path(file.name))
+        return await process.objects.put(Path(file.name))
+
+
+async def _stored_commit(process: Process, repository: str, revision: str) -> tuple[str, str]:
+    """Returns the artifact with the files of a commit, and the commit's id."""
+    from sixfold_functions.git.client import open_repositories
+
+    repositories = await process.resources.get(open_repositories)
+    commit = repositories.resolve(repository, revision)
+    with tempfile.TemporaryDirectory(prefix="sixfold-deploy-") as folder:
+        await repositories.checkout(repository, commit, Path(folder) / "copy")
+        return await _stored(process, Path(folder) / "copy"), commit
+
+
+def _commit_of(directory: Path) -> str:
+    """Returns the commit that is checked out in `directory`; empty if there is none."""
+    try:
+        return subprocess.check_output(
+            ["git", "-C", str(directory), "rev-parse", "--verify", "HEAD"], text=True, stderr=subprocess.DEVNULL
+        ).strip()
+    except (OSError, subprocess.CalledProcessError):
+        return ""
+
+
+async def _ended(
+    process: Process, deployment: DeploymentChanged, timeout_s: float, *, quiet: bool
+) -> DeploymentChanged:
+    try:
+        async with asyncio.timeout(timeout_s):
+            return await views.follow(process, deployment, (lambda _: None) if quiet else views.Lines())
+    except TimeoutError:
+        raise StillRunningError(
+            f"deployment {deployment.deployment_id} did not end within {timeout_s:g} s and is still running; follow it "
+            f"with `sixfold deploy watch {deployment.deployment_id}`"
+        ) from None
+
+
+def _report(deployment: DeploymentChanged, *, as_json: bool) -> None:
+    """Prints how a deployment has ended, or how to follow it. Exits with 1 if it has ended without success."""
+    output.show(deployment, as_json=as_json, render=lambda: _outcome(deployment))
+    if deployment.status in (model.FAILED, model.STOPPED):
+        raise typer.Exit(1)
+
+
+def _outcome(deployment: DeploymentChanged) -> str:
+    name, reason = deployment.deployment_id, deployment.reason
+    said = {
+        model.SUCCEEDED: f"succeeded, but not everywhere: {reason}" if reason else "succeeded",
+        model.FAILED: f"failed: {reason}",
+        model.STOPPED: f"was stopped: {reason}",
+    }.get(deployment.status, f"was created; follow it with `sixfold deploy watch {name}`")
+    return output.literal(f"Deployment {name} {said}")
+
+
+@app.command("list")
+def list_(
+    ctx: typer.Context,
+    group: Annotated[str, typer.Option(help="List only deployments of this group.")] = "",
+    application: Annotated[str, typer.Option(help="List only deployments of this application.")] = "",
+    limit: Annotated[int, typer.Option(help="Number of deployments to list.", min=1)] = 100,
+    as_json: output.JsonOption = False,
+) -> None:
+    """List deployments, newest first.
+
+    Example:  sixfold deploy list --group production
+    """
+    found = shared.run(ctx, client.history).newest_first()
+    rows = [each for each in found if group in ("", each.group) and application in ("", each.application)][:limit]
+
+    def table() -> Table:
+        drawn = Table()
+        for name in ("deployment", "status", "what", "group", "created"):
+            drawn.add_column(name, no_wrap=True)
+        drawn.add_column("reason", min_width=24)
+        for each in rows:
+            what, created = f"{each.application} {each.revision[:8]}", shared.when(each.created_at_ms)
+            cells = (each.deployment_id, each.status, what, each.group, created, views.hint(each))
+            drawn.add_row(*map(output.literal, cells))
+        return output.fit(drawn, "group", "created", "what")
+
+    output.show(rows, as_json=as_json, render=table)
+
+
+@app.command()
+def show(ctx: typer.Context, deployment: DeploymentArgument, as_json: output.JsonOption = False) -> None:
+    """Show a deployment, its instances and their lifecycle events.
+
+    Example:  sixfold deploy show d-4ZK7Q2MNA --json
+    """
+
+    async def collect(process: Process) -> tuple[DeploymentChanged, list[client.Target]]:
+        found = (await client.history(process)).get(deployment)
+        return found, list((await client.targets(process, found)).values())
+
+    found, targets = shared.run(ctx, collect)
+    data = {"deployment": found, "targets": targets}
+    output.show(data, as_json=as_json, render=lambda: views.details(found, targets))
+
+
+@app.command()
+def watch(
+    ctx: typer.Context,
+    deployment: Annotated[str, typer.Argument(help="Id of the deployment. Default: the newest one.")] = "",
+    as_json: Annotated[bool, typer.Option("--json", help="Print each change as a line of JSON.")] = False,
+) -> None:
+    """Show each instance and its lifecycle event until the deployment, and its rollback, have ended.
+
+    The exit code is 1 if the deployment did not succeed.
+
+    Example:  sixfold deploy watch
+    """
+
+    async def follow(process: Process, found: DeploymentChanged) -> DeploymentChanged:
+        if as_json:
+            return await views.follow(process, found, output.line)
+        if not output.console.is_terminal:
+            found = await views.follow(process, found, views.Lines())
+            output.draw(_outcome(found))
+            return found
+        from rich.live import Live
+
+        board = views.Board(found)
+        with Live(board, console=output.console, refresh_per_second=8):
+            return await views.follow(process, found, board)
+
+    async def follow_all(process: Process) -> DeploymentChanged:
+        known = await client.history(process)
+        if not deployment and not known.deployments:
+            raise UsageError("there are no deployments yet; create one with `sixfold deploy create`")
+        ended = await follow(process, known.get(deployment) if deployment else known.newest_first()[0])
+        if ended.rollback_id:
+            await follow(process, await client.accepted(process, ended.rollback_id))
+        return ended
+
+    if shared.run(ctx, follow_all).status != model.SUCCEEDED:
+        raise typer.Exit(1)
+
+
+@app.command()
+def stop(
+    ctx: typer.Context,
+    deployment: DeploymentArgument,
+    rollback: Annotated[
+        bool, typer.Option(help="Whether instances that got the new revision get the last good one again.")
+    ] = True,
+    as_json: output.JsonOption = False,
+) -> None:
+    """Stop a deployment. Its running scripts are ended. A blue/green deployment is always rolled back.
+
+    Example:  sixfold deploy stop d-4ZK7Q2MNA
+    """
+
+    async def ask(process: Process) -> None:
+        found = (await client.history(process)).get(deployment)
+        await client.signal(process, found, "stop", source=SOURCE, reason="stopped by an operator", rollback=rollback)
+
+    shared.run(ctx, ask)
+    _requested("Stop", deployment, as_json=as_json)
+
+
+@app.command()
+def pause(ctx: typer.Context, deployment: DeploymentArgument, as_json: output.JsonOption = False) -> None:
+    """Pause a deployment. Instances in progress finish, no other one begins, and alarms still stop it.
+
+    Example:  sixfold deploy pause d-4ZK7Q2MNA
+    """
+
+    async def ask(process: Process) -> None:
+        found = (await client.history(process)).get(deployment)
+        if found.status == model.QUEUED:
+            raise UsageError(f"deployment {deployment} has not begun: it {found.reason}. Pause that one, or stop this")
+        await client.signal(process, found, "pause", source=SOURCE)
+
+    shared.run(ctx, ask)
+    _requested("Pause", deployment, as_json=as_json)
+
+
+@app.command("continue")
+def continue_(ctx: typer.Context, deployment: DeploymentArgument, as_json: output.JsonOption = False) -> None:
+    """Continue a deployment that is paused, waits to switch the traffic, or keeps its old instances.
+
+    Example:  sixfold deploy continue d-4ZK7Q2MNA
+    """
+
+    async def ask(process: Process) -> None:
+        found = (await client.history(process)).get(deployment)
+        signal = "resume" if found.paused else {model.READY: "switch", model.BAKING: "finish"}.get(found.status)
+        if signal is None:
+            raise UsageError(f"deployment {deployment} is {found.status}; expected one that is paused, Ready or Baking")
+        await client.signal(process, found, signal, source=SOURCE)
+
+    shared.run(ctx, ask)
+    _requested("Continuation", deployment, as_json=as_json)
+
+
+def _requested(what: str, deployment: str, *, as_json: bool) -> None:
+    output.show(
+        {"deployment": deployment, "requested": True},
+        as_json=as_json,
+        render=lambda: f"{what} requested. To see the result: sixfold deploy watch {output.literal(deployment)}",
+    )
+
+
+@app.command()
+def rollback(
+    ctx: typer.Context,
+    deployment: DeploymentArgument,
+    wait: WaitOption = False,
+    timeout_s: TimeoutOption = 3600.0,
+    as_json: output.JsonOption = False,
+) -> None:
+    """Undo a deployment. A running one is stopped. After its end, the revision before it is deployed again.
+
+    Example:  sixfold deploy rollback d-4ZK7Q2MNA --wait
+    """
+
+    async def ask(process: Process) -> DeploymentChanged:
+        found = (await client.history(process)).get(deployment)
+        if found.status not in model.ENDED:
+            await client.signal(process, found, "stop", source=SOURCE, reason="undone by an operator", rollback=True)
+            found = await _ended(process, found, timeout_s, quiet=True)
+            if found.status != model.SUCCEEDED and not found.rollback_id:  # there is nothing to undo
+                return found
+            if found.rollback_id:
+                undo = await client.accepted(process, found.rollback_id)
+                return await _ended(process, undo, timeout_s, quiet=as_json) if wait else undo
+        undo = await client.create(process, await _request_before(process, found), source=SOURCE)
+        return await _ended(process, undo, timeout_s, quiet=as_json) if wait else undo
+
+    found = shared.run(ctx, ask)
+    if found.deployment_id == deployment:
+        output.show(found, as_json=as_json, render=lambda: _outcome(found))
+    else:
+        _report(found, as_json=as_json)
+
+
+async def _request_before(process: Process, bad: DeploymentChanged) -> DeploymentRequested:
+    """Returns a request for the last other revision that succeeded in the group before `bad`."""
+    known, earlier = await catalog.read(process), (await client.history(process)).newest_first(bad.group_id)
+    group = known.all("group").get(bad.group_id)
+    good = [
+        each
+        for each in earlier
+        if each.status == model.SUCCEEDED and each.created_at_ms <= bad.created_at_ms and each.artifact != bad.artifact
+    ]
+    if group is None or not good:
+        raise UsageError(f"no other revision has succeeded in group {bad.group!r} before {bad.deployment_id}")
+    same = {name: getattr(good[0], name) for name in DeploymentRequested.__struct_fields__}
+    return msgspec.structs.replace(
+        DeploymentRequested(**same),
+        deployment_id=model.deployment_id_of(secrets.token_hex()),
+        application=known.all("application")[group["applicationId"]]["applicationName"],
+        group=group["deploymentGroupName"],
+        creator="user",
+        config="",
+        ignore_application_stop_failures=True,
+    )
+
+
+@app.command("github-token")
+def github_token(
+    ctx: typer.Context,
+    name: Annotated[str, typer.Argument(help="OWNER or OWNER/REPOSITORY whose revisions are fetched with it.")],
+    delete: Annotated[bool, typer.Option("--delete", help="Delete the token.")] = False,
+    as_json: output.JsonOption = False,
+) -> None:
+    """Store a token for private repositories on GitHub. It is read from standard input.
+
+    Example:  gh auth token | sixfold deploy github-token acme
+    """
+    from sixfold_functions.deploy.revision import sources
+
+    data_dir = base.settings(ctx).data_dir
+    if delete:
+        sources.delete_token(data_dir, name)
+    else:
+        token = typer.prompt("Token", hide_input=True, err=True) if sys.stdin.isatty() else sys.stdin.read(4096)
+        sources.store_token(data_dir, name, token.strip())
+    said = f"The token for {output.literal(name)} was {'deleted' if delete else 'stored'}"
+    output.show({"name": name, "stored": not delete}, as_json=as_json, render=lambda: said)
+
+
+app.add_typer(instances.app)
+app.add_typer(groups.app, name="group")
+app.add_typer(traffic.fleet_app, name="fleet")
+app.add_typer(traffic.balancer_app, name="balancer")
+app.add_typer(alarms.app, name="alarm")

@@ -1,0 +1,254 @@
+"""Plans the course of a deployment: which instances run which lifecycle events, how many at a time, and the waits.
+
+The functions are pure. They take the documents of `catalog.py` and return a `Plan`, which `rollout.py` follows.
+Source: CodeDeploy user guide, "Instance health", "Deployment configurations" and "AppSpec hooks section".
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from sixfold_events.types.deploy import DeploymentSpec, Phase, Plan, Retirement
+from sixfold_functions.deploy import model
+
+Document = Mapping[str, Any]
+
+INSTANCES_MAX = 1000
+"""Number of instances that a deployment can install on; the same limit as CodeDeploy's."""
+READY_MINUTES = 2880
+"""How long a deployment stays `Ready` if the group names no time; CodeDeploy's maximum."""
+PREFIX = "CodeDeployDefault."
+BUILT_IN: Mapping[str, Document] = {
+    f"{PREFIX}OneAtATime": {"minimumHealthyHosts": {"type": "FLEET_PERCENT", "value": 99}},
+    f"{PREFIX}HalfAtATime": {"minimumHealthyHosts": {"type": "FLEET_PERCENT", "value": 50}},
+    f"{PREFIX}AllAtOnce": {"minimumHealthyHosts": {"type": "HOST_COUNT", "value": 0}},
+}
+"""The predefined deployment configurations for servers."""
+CONFIGS = (
+    "OneAtATime, HalfAtATime, AllAtOnce, the name of your own configuration, or how many instances must stay in "
+    "service, for example 4 or 75%"
+)
+"""The values that `config_of` takes, for people."""
+_WEIGHT_MAX = 256
+_MINUTE_MS = 60_000
+
+
+class CannotBeginError(Exception):
+    """A deployment cannot begin. `code` is CodeDeploy's `ErrorCode`."""
+
+    def __init__(self, code: str, message: str) -> None:
+        super().__init__(message)
+        self.code = code
+
+
+class Extras(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
+    """Settings of a group that CodeDeploy does not have. They are in its member `sixfold`."""
+
+    stop_on_failure: bool = False
+    """Whether the first failed instance fails the deployment, whatever the configuration allows."""
+    traffic_steps: tuple[int, ...] = ()
+    """Blue/green: percentages of the traffic, 1 to 99, that the new instances get before they get all."""
+    step_s: float = 60.0
+    """How long each of these steps lasts."""
+
+
+def config_of(name: str, stored: Mapping[str, Document]) -> Document:
+    """Returns the deployment configuration `name`; see `CONFIGS`. Raises CannotBeginError if there is none."""
+    for full in (name, PREFIX + name):
+        if found := stored.get(full) or BUILT_IN.get(full):
+            return {**found, "deploymentConfigName": full}
+    if short := re.fullmatch(r"([0-9]{1,4})|([0-9]{1,2})%", name):
+        kind = "HOST_COUNT" if short[1] else "FLEET_PERCENT"
+        return {"deploymentConfigName": name, "minimumHealthyHosts": {"type": kind, "value": int(short[1] or short[2])}}
+    raise CannotBeginError("HEALTH_CONSTRAINTS_INVALID", f"config is {name[:120]!r}; expected {CONFIGS}")
+
+
+def down_max(config: Document, instances: int) -> int:
+    """Returns how many of `instances` may be out of service at a time; 0 if all must stay."""
+    if config["deploymentConfigName"] == f"{PREFIX}OneAtATime":
+        return 1
+    spare = _spare(config.get("minimumHealthyHosts", {}), instances)
+    return max(1, spare) if config["deploymentConfigName"] in BUILT_IN else spare
+
+
+def _spare(healthy_min: Document, instances: int) -> int:
+    value: int = healthy_min.get("value", 0)
+    if healthy_min.get("type") == "FLEET_PERCENT":
+        value = math.ceil(instances * value / 100)
+    return max(0, instances - value)
+
+
+def settings_of(group: Document, spec: DeploymentSpec) -> Document:
+    """Returns the group's settings, with those that the request gives in their place."""
+    options = json.loads(spec.options or "{}")
+    settings = {**group, "targetInstances": options.get("targetInstances")}
+    for option, member in (
+        ("autoRollbackConfiguration", "autoRollbackConfiguration"),
+        ("overrideAlarmConfiguration", "alarmConfiguration"),
+    ):
+        if option in options:
+            settings[member] = options[option]
+    return settings
+
+
+def is_blue_green(settings: Document, spec: DeploymentSpec) -> bool:
+    """Returns whether the deployment replaces the group's instances. Repairs are always in place."""
+    return settings.get("deploymentStyle", {}).get("deploymentType") == "BLUE_GREEN" and not spec.only
+
+
+def balancers_of(group: Document) -> list[str]:
+    """Returns the names of a group's load balancers."""
+    info = group.get("loadBalancerInfo", {})
+    return [each.get("name", "") for each in (*info.get("targetGroupInfoList", ()), *info.get("elbInfoList", ()))]
+
+
+def outline(settings: Document, spec: DeploymentSpec, config: Document) -> Plan:
+    """Returns a plan without phases. Raises CannotBeginError unless a group with traffic control has one balancer."""
+    balancer = ""
+    if settings.get("deploymentStyle", {}).get("deploymentOption") == "WITH_TRAFFIC_CONTROL":
+        names = balancers_of(settings)
+        if len(names) != 1:
+            raise CannotBeginError(
+                "ELB_INVALID_INSTANCE", f"the group has {len(names)} load balancers; traffic control needs exactly one"
+            )
+        balancer = names[0]
+    alarms, rollback = settings.get("alarmConfiguration", {}), settings.get("autoRollbackConfiguration", {})
+    watched = alarms.get("enabled") and not model.is_repair(spec)  # an alarm must not stop its own cure
+    return Plan(
+        phases=[],
+        config=config["deploymentConfigName"],
+        balancer=balancer,
+        alarms=[each.get("name", "") for each in alarms.get("alarms", ())] if watched else [],
+        ignore_alarm_errors=alarms.get("ignorePollAlarmFailure", False),
+        rollback_on=rollback.get("events", []) if rollback.get("enabled") else [],
+    )
+
+
+def in_place(plan: Plan, settings: Document, spec: DeploymentSpec, config: Document, zones: Mapping[str, str]) -> Plan:
+    """Adds the phases of an in-place deployment to an outline. `zones` has the zone of each instance of the group.
+
+    Raises CannotBeginError if the configuration lets no instance go out of service.
+    """
+    repair = model.is_repair(spec)
+    chosen = [each for each in zones if not spec.only or each in spec.only]
+    spare = down_max(config, len(zones))
+    whole = Phase(
+        instances=chosen,
+        events=[*model.BLOCK, *model.INSTALL, *model.ALLOW] if plan.balancer else [*model.INSTALL],
+        down_max=len(chosen) if spec.creator == model.JOIN else max(spare, repair),
+        failures_max=len(chosen) if repair else _failures_max(settings, spare, len(chosen)),
+        up_min=int(spare < len(zones)),
+    )
+    phases = _by_zone(whole, config["zonalConfig"], zones) if "zonalConfig" in config and not repair else [whole]
+    for each in phases:
+        if not each.down_max:
+            raise CannotBeginError(
+                "HEALTH_CONSTRAINTS",
+                f"the configuration {plan.config} keeps all {len(each.instances)} instances in service; choose a "
+                "smaller number",
+            )
+    return replace(plan, phases=phases)
+
+
+def _failures_max(settings: Document, spare: int, instances: int) -> int:
+    return 0 if _extras(settings).stop_on_failure else min(spare, instances - 1)
+
+
+def _extras(settings: Document) -> Extras:
+    return msgspec.convert(settings.get("sixfold", {}), Extras)
+
+
+def _by_zone(whole: Phase, zonal: Document, zones: Mapping[str, str]) -> list[Phase]:
+    """Splits a phase into one for each zone, with a wait between them."""
+    phases: list[Phase] = []
+    for zone in sorted({zones[each] for each in whole.instances}):
+        size = sum(each == zone for each in zones.values())
+        wait_s = zonal.get("monitorDurationInSeconds", 0)
+        phase = replace(
+            whole,
+            instances=[each for each in whole.instances if zones[each] == zone],
+            down_max=min(whole.down_max, _spare(zonal.get("minimumHealthyHostsPerZone", {}), size)),
+            wait_ms=1000 * (wait_s if phases else zonal.get("firstZoneMonitorDurationInSeconds", wait_s)),
+        )
+        phases.append(phase)
+    return [*phases[:-1], replace(phases[-1], wait_ms=0)]
+
+
+def blue_green(
+    plan: Plan, settings: Document, config: Document, blue: Sequence[str], green: Sequence[str], selection: Document
+) -> Plan:
+    """Adds the phases of a blue/green deployment to an outline. `selection` selects the instances `green`."""
+    given, extras = settings.get("blueGreenDeploymentConfiguration", {}), _extras(settings)
+    ready, old = given.get("deploymentReadyOption", {}), given.get("terminateBlueInstancesOnDeploymentSuccess", {})
+    new = Phase(instances=list(green), failures_max=_failures_max(settings, down_max(config, len(green)), len(green)))
+    install = replace(new, events=[*model.INSTALL])
+    if ready.get("actionOnTimeout") == "STOP_DEPLOYMENT":
+        wait_ms = _MINUTE_MS * (ready.get("waitTimeInMinutes") or READY_MINUTES)
+        install = replace(install, wait_ms=wait_ms, wait_status=model.READY)
+    steps = [
+        Phase(failures_max=new.failures_max, weights=weights(percent, blue, green), wait_ms=int(extras.step_s * 1000))
+        for percent in (extras.traffic_steps if blue else ())
+    ]
+    allow = replace(steps[0] if steps else new, instances=list(green), events=[*model.ALLOW])
+    terminate = old.get("action") == "TERMINATE"
+    block = Phase(
+        instances=list(blue),
+        events=[*model.BLOCK],
+        failures_max=new.failures_max,
+        up_min=1,
+        ignore_agent_failures=True,
+        weights=dict.fromkeys(green, model.WEIGHT) if steps else {},
+        wait_ms=_MINUTE_MS * old.get("terminationWaitTimeInMinutes", 0) if terminate and blue else 0,
+        wait_status=model.BAKING,
+    )
+    return replace(
+        plan,
+        phases=[install, allow, *steps[1:], block],
+        labels={**dict.fromkeys(blue, "Blue"), **dict.fromkeys(green, "Green")},
+        after_success=Retirement(instances=list(blue), terminate=terminate, selection=json.dumps(selection)),
+        after_failure=Retirement(instances=list(green), terminate=starts_instances(settings)),
+    )
+
+
+def starts_instances(settings: Document) -> bool:
+    """Returns whether a blue/green deployment starts its new instances. If not, the request names them."""
+    option = settings.get("blueGreenDeploymentConfiguration", {}).get("greenFleetProvisioningOption", {})
+    return option.get("action") == "COPY_AUTO_SCALING_GROUP" and not settings["targetInstances"]
+
+
+def weights(percent: int, blue: Sequence[str], green: Sequence[str]) -> dict[str, int]:
+    """Returns weights that give the instances `green` about `percent` of the traffic."""
+    old, new = (100 - percent) / len(blue), percent / len(green)
+    scale = _WEIGHT_MAX / max(old, new)
+    return {**dict.fromkeys(blue, max(1, round(old * scale))), **dict.fromkeys(green, max(1, round(new * scale)))}
+
+
+def switch_back(plan: Plan, statuses: Mapping[str, str]) -> Plan:
+    """Returns the rollback of a blue/green deployment whose instances have `statuses`.
+
+    The original instances get the traffic again, and then the new ones lose it.
+    """
+    blue = [each for each, label in plan.labels.items() if label == "Blue"]
+    green = [each for each, label in plan.labels.items() if label == "Green"]
+    whatever = Phase(failures_max=len(plan.labels), ignore_agent_failures=True)
+    allow = replace(
+        whatever,
+        instances=[each for each in blue if statuses[each] != model.SKIPPED],
+        events=[*model.ALLOW],
+        weights=dict.fromkeys(blue, model.WEIGHT),
+    )
+    return Plan(
+        phases=[allow, replace(whatever, instances=green, events=[*model.BLOCK], up_min=int(bool(allow.instances)))],
+        config=plan.config,
+        balancer=plan.balancer,
+        labels=plan.labels,
+        after_success=plan.after_failure,
+        after_failure=plan.after_failure,
+    )
