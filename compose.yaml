@@ -65,7 +65,7 @@ services:
       context: .
       dockerfile_inline: |
         FROM ${SIXFOLD_PYTHON_IMAGE:-python:3.12-slim}
-        RUN apt-get update && apt-get install -y --no-install-recommends bubblewrap git && rm -rf /var/lib/apt/lists/*
+        RUN apt-get update && apt-get install -y --no-install-recommends bubblewrap git haproxy && rm -rf /var/lib/apt/lists/*
         COPY requirements.lock /
         RUN pip install --no-cache-dir --require-hashes --requirement /requirements.lock
         COPY . /src

@@ -22,7 +22,7 @@ from bench.runtime import scale
 from bench.runtime.lab import Lab
 from bench.runtime.outcome import Outcome
 from bench.runtime.sides import SideError
-from bench.volume import appends, bars, debian, flatness, lag, pins, recovery, replacing, restored, right, turns
+from bench.volume import appends, bars, debian_peers, flatness, lag, pins, recovery, replacing, restored, right, turns
 from sixfold.bus import open_bus
 
 PROCESSORS = os.cpu_count() or 1
@@ -91,7 +91,7 @@ async def main() -> int:
     outcome.details["versions"] = {
         "python": platform.python_version(),
         **{name: importlib.metadata.version(name) for name in ("aiokafka", "fastavro", "uvloop")},
-        "peers": {**pins.PINNED, **debian.versions()},
+        "peers": {**pins.PINNED, **debian_peers.versions()},
     }
     outcome.details["cores"] = os.cpu_count()
     print("\n".join(bars.table(outcome.values)), flush=True)

@@ -19,8 +19,9 @@ from typing import Any, NamedTuple
 
 from bench.runtime import environments
 from bench.runtime.sides import SideError, started
-from bench.volume import debian, pins, rates
+from bench.volume import debian_peers, pins, rates
 from bench.volume.load import RECORD
+from sixfold_functions import debian
 
 MEMBERS = 3
 START_S = 30.0
@@ -135,8 +136,8 @@ class Cluster:
 
 @contextlib.asynccontextmanager
 async def cluster(folder: Path) -> AsyncIterator[Cluster]:
-    """Three members with nothing in them. Raises PeerMissingError, SideError."""
-    programs = await asyncio.to_thread(debian.programs, "etcd")
+    """Three members with nothing in them. Raises PackageError, SideError."""
+    programs = await asyncio.to_thread(debian_peers.programs, "etcd")
     ports = free_ports(2 * MEMBERS)
     members = [Member(f"member-{n}", ports[n], ports[MEMBERS + n]) for n in range(MEMBERS)]
     async with contextlib.AsyncExitStack() as stack:

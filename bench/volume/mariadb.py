@@ -17,8 +17,9 @@ from pathlib import Path
 
 from bench.runtime import environments
 from bench.runtime.sides import SideError, started
-from bench.volume import debian, pins, rates
+from bench.volume import debian_peers, pins, rates
 from bench.volume.load import RECORD
+from sixfold_functions import debian
 
 START_S = 60.0
 SETTINGS = (
@@ -81,8 +82,8 @@ class Server:
 
 @contextlib.asynccontextmanager
 async def server(folder: Path) -> AsyncIterator[Server]:
-    """A server with nothing but its table. Raises PeerMissingError, SideError."""
-    programs = await asyncio.to_thread(debian.programs, "mariadb")
+    """A server with nothing but its table. Raises PackageError, SideError."""
+    programs = await asyncio.to_thread(debian_peers.programs, "mariadb")
     mariadbd = Path(programs.path("mariadbd"))
     data_dir, user = folder / "mariadb", getpass.getuser()
     place = ["--no-defaults", f"--basedir={mariadbd.parents[1]}", f"--datadir={data_dir}", f"--user={user}"]

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 
 from bench.runtime.environments import InstallError
 from bench.runtime.sides import SideError
-from bench.volume.debian import PeerMissingError
+from sixfold_functions.debian import PackageError
 
 FAILED = "failed"
 """Begins the reason for a result that ought to be there."""
@@ -30,7 +30,7 @@ async def taken(
                 continue
             try:
                 found = await turn()
-            except (PeerMissingError, InstallError, SideError) as error:
+            except (PackageError, InstallError, SideError) as error:
                 missing[name] = f"{FAILED}: {error}" if isinstance(error, SideError) else str(error)
                 note(f"  {name}: {missing[name]}")
                 continue

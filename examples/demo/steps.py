@@ -9,7 +9,9 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
+import shutil
 import stat
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -32,6 +34,9 @@ INSTANCES = 3
 RECORDS = 10_000
 DOWN_ZONE = "c"
 PIPELINE_S = 120.0
+SERVICE = Path("examples") / "05-web-service"
+BALANCER = "web"
+CLIENTS = 4
 
 
 class Seen(NamedTuple):
@@ -123,7 +128,7 @@ async def deployment(demo: Demo, say: Say) -> Seen:
             say(f"asking {instance}")
             try:
                 process = json.loads(await asyncio.to_thread(state.read_text))
-                answer = (await client.get(f"http://127.0.0.1:{process['port']}/version")).json()
+                answer = (await client.get(f"{process['url']}/version")).json()
             except (OSError, ValueError, httpx.HTTPError) as error:
                 raise StepError(
                     f"the web service on {instance} does not answer ({error}); see {state.parent}"
@@ -131,6 +136,68 @@ async def deployment(demo: Demo, say: Say) -> Seen:
             if answer["revision"] != demo.commit:
                 raise StepError(f"{instance} answers revision {answer['revision']}, expected {demo.commit}")
     return Seen(f"revision {demo.commit[:12]} answers on {', '.join(instances)}", "sixfold deploy list")
+
+
+async def release(demo: Demo, say: Say) -> Seen:
+    """Release a second revision behind HAProxy while clients send requests."""
+    shell = demo.shell
+    say("starting HAProxy in front of the instances")
+    if not await shell.call("deploy", "balancer", "list"):
+        try:
+            await shell.call(
+                *("deploy", "balancer", "create", BALANCER, "--port", "0", "--fleet", "production"),
+                *("--instance-port", "8480", "--health-path", "/health"),
+            )
+        except StepError as error:
+            if "there is no HAProxy" not in str(error):
+                raise
+            return Seen("left out: there is no HAProxy; install the package haproxy", "docs/services/load-balancers.md")
+    url = await _url_when_up(shell, timeout_s=60)
+    await shell.call("deploy", "group", "set", "web-service", "production", "--balancer", BALANCER)
+    folder, revision = shell.data_dir / f"demo-release{demo.run}", f"{demo.commit[:12]}-2"
+    await asyncio.to_thread(shutil.copytree, shell.repository / SERVICE, folder)
+    (folder / "REVISION").write_text(revision)
+    say(f"releasing {revision} while {CLIENTS} clients ask {url}")
+    answers, released = Counter[str](), asyncio.Event()
+    clients = asyncio.gather(*(_ask_until(released, url, answers, demo.clock) for _ in range(CLIENTS)))
+    try:
+        await shell.call(
+            *("deploy", "create", "--application", "web-service", "--group", "production"),
+            *("--directory", str(folder), "--revision", revision, "--wait"),
+        )
+    finally:
+        released.set()
+        await clients
+    if set(answers) != {demo.commit, revision}:
+        raise StepError(f"expected only answers of the old and the new revision, found {dict(answers)}")
+    return Seen(
+        f"{answers.total():,} requests during the release, none failed", f"sixfold deploy balancer show {BALANCER}"
+    )
+
+
+async def _url_when_up(shell: Shell, *, timeout_s: float) -> str:
+    """Returns the load balancer's URL when all instances are UP. Raises StepError if they are not in time."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            while True:
+                shown = await shell.call("deploy", "balancer", "show", BALANCER)
+                if [each["status"] for each in shown["servers"].values()] == ["UP"] * INSTANCES:
+                    return str(shown["url"])
+    except TimeoutError:
+        raise StepError(
+            f"not all instances are UP in HAProxy after {timeout_s:g} s; see {shell.data_dir}/logs"
+        ) from None
+
+
+async def _ask_until(done: asyncio.Event, url: str, answers: Counter[str], clock: clocks.Clock) -> None:
+    """Counts the revisions that answer, and the errors."""
+    async with httpx.AsyncClient(timeout=30, trust_env=False) as client:
+        while not done.is_set():
+            try:
+                answers[(await client.get(f"{url}/version")).raise_for_status().json()["revision"]] += 1
+            except httpx.HTTPError as error:
+                answers[type(error).__name__] += 1
+            await clock.sleep(0.01)
 
 
 async def volume(demo: Demo, say: Say) -> Seen:
@@ -165,6 +232,7 @@ STEPS = (
     Step("Push this repository", push),
     Step("Run its pipeline", pipeline),
     Step("Ask the deployed service", deployment),
+    Step("Release behind HAProxy", release),
     Step("Write while a zone is down", volume),
     Step("Issue and open a data key", data_key),
 )

@@ -16,7 +16,7 @@ from bench.runtime import environments, load, memory, rounds, scale, sides, tall
 from bench.runtime.job import Job
 from bench.runtime.lab import Lab
 from bench.volume import __main__ as volume
-from bench.volume import debian, pins
+from bench.volume import debian_peers, pins
 
 from sixfold.bus import open_bus
 
@@ -98,7 +98,7 @@ def test_the_page_explains_every_result_and_names_every_version(results: Any, pi
 
 def test_the_page_names_every_setting_and_package() -> None:
     settings = [f"SIXFOLD_BENCH_{name}" for name in ("ROUNDS", "SHARE", "ONLY", "IDLE_S", "WORK_S")]
-    packages = [f"`{package}`" for names in debian.PACKAGES.values() for package in names]
+    packages = [f"`{package}`" for names in debian_peers.PACKAGES.values() for package in names]
     assert [name for name in (*settings, *packages) if name not in PAGE] == []
 
 

@@ -16,13 +16,27 @@ from bench.runtime.lab import Lab
 from bench.runtime.outcome import Outcome
 from bench.runtime.sides import SideError
 from bench.volume import __main__ as program
-from bench.volume import appends, bars, counted, debian, etcd, lag, meter, rates, recovery, replacing, restored, turns
+from bench.volume import (
+    appends,
+    bars,
+    counted,
+    debian_peers,
+    etcd,
+    lag,
+    meter,
+    rates,
+    recovery,
+    replacing,
+    restored,
+    turns,
+)
 from bench.volume.bare import FILES, BareFiles
 from bench.volume.load import RECORD, Load
 from bench.volume.measured import figures_of
 from bench.volume.volumes import volume
 
 from sixfold.bus import open_bus
+from sixfold_functions import debian
 from sixfold_functions.volume.client import VolumeWriter
 from sixfold_functions.volume.protocol import placement
 
@@ -61,7 +75,7 @@ async def test_every_side_has_its_turn_in_every_round_and_a_missing_one_is_asked
 
     async def peer() -> turns.Figures:
         asked.append("peer")
-        raise debian.PeerMissingError("no such package")
+        raise debian.PackageError("no such package")
 
     async def failing() -> turns.Figures:
         asked.append("failing")
@@ -190,7 +204,7 @@ def test_programs_come_from_the_unpacked_packages_first(tmp_path: Path) -> None:
     assert programs.path("sh") == str(own)
     assert programs.path("ls") != str(own)
     assert programs.environment["LD_LIBRARY_PATH"] == str(tmp_path / "usr" / "lib" / "x86_64-linux-gnu")
-    with pytest.raises(debian.PeerMissingError, match="no-such-program"):
+    with pytest.raises(debian.PackageError, match="no-such-program"):
         programs.path("no-such-program")
     own.write_text('#!/bin/sh\necho "$0  Ver 10.11.19-MariaDB for debian"\n')
     assert programs.version("sh") == "10.11.19-MariaDB"
@@ -217,8 +231,8 @@ async def test_a_part_that_fails_is_null_and_the_others_go_on(tmp_path: Path, mo
 def test_a_machine_without_debians_packages_says_so(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """The figure is null, and this is why."""
     monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(debian.PeerMissingError, match="this machine has no apt-get"):
-        debian.programs("etcd")
+    with pytest.raises(debian.PackageError, match="this machine has no apt-get"):
+        debian_peers.programs("etcd")
 
 
 async def test_our_side_is_measured_and_a_killed_writer_has_a_successor(tmp_path: Path) -> None:

@@ -121,6 +121,7 @@ async def test_a_run_shows_every_step_leaves_no_process_and_can_be_repeated(tmp_
     assert [line["step"] for line in lines] == [step.title for step in steps.STEPS]
     assert all(line["took_s"] >= 0 and line["what"] and line["look"] for line in lines)
     assert lines[3]["what"] == f"revision {commit[:12]} answers on i-1, i-2, i-3"
+    assert lines[4]["what"].endswith("requests during the release, none failed")
     await leftovers.none_left(tmp_path)
 
 

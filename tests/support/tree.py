@@ -21,9 +21,10 @@ START_S = 90.0
 class Tree:
     """`sixfold up` on one data folder."""
 
-    def __init__(self, data_dir: Path, *, bus_url: str = "embedded:") -> None:
+    def __init__(self, data_dir: Path, *, bus_url: str = "embedded:", only: str = "") -> None:
         self.data_dir = data_dir
         self.bus_url = bus_url
+        self._only = ["--only", only] if only else []
         self._up: asyncio.subprocess.Process | None = None
 
     @property
@@ -38,7 +39,7 @@ class Tree:
     async def start(self) -> None:
         """Start the system and wait until all processes are ready."""
         self.data_dir.mkdir(parents=True, exist_ok=True)
-        words = ["--data-dir", str(self.data_dir), "--bus", self.bus_url, "up", "--port", "0"]
+        words = ["--data-dir", str(self.data_dir), "--bus", self.bus_url, "up", "--port", "0", *self._only]
         with (self.data_dir / "up.log").open("ab") as log:
             self._up = await asyncio.create_subprocess_exec(
                 sys.executable, "-m", "sixfold", *words, stdout=log, stderr=log, start_new_session=True

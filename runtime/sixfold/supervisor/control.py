@@ -19,7 +19,7 @@ import structlog
 
 from sixfold import errors
 
-Action = Literal["start", "stop", "status", "down"]
+Action = Literal["start", "stop", "remove", "status", "down"]
 
 FOLDER = "run"
 SOCKET = "control.sock"
@@ -121,6 +121,15 @@ async def ask(data_dir: Path, action: Action, names: Sequence[str] = (), *, time
     return reply.system
 
 
+async def remove(data_dir: Path, name: str) -> None:
+    """Stops the process with exactly this name and takes it off the list of processes. Raises ControlError.
+
+    It is no error if the process or the system does not exist.
+    """
+    with contextlib.suppress(NoSystemError):
+        await ask(data_dir, "remove", [name])
+
+
 async def _exchange(data_dir: Path, asked: Request) -> Reply:
     try:
         with address(data_dir) as path:
@@ -165,6 +174,8 @@ class Controlled(Protocol):
     async def start(self, names: Sequence[str]) -> None: ...
 
     async def stop(self, names: Sequence[str]) -> None: ...
+
+    async def remove(self, names: Sequence[str]) -> None: ...
 
 
 class ControlServer:
@@ -216,6 +227,8 @@ class ControlServer:
                 await self._controlled.start(asked.names)
             elif asked.action == "stop":
                 await self._controlled.stop(asked.names)
+            elif asked.action == "remove":
+                await self._controlled.remove(asked.names)
             return Reply(system=self._controlled.status())
         except (errors.UsageError, msgspec.DecodeError, RecursionError) as error:
             return Reply(error=str(error), usage=True)

@@ -127,6 +127,14 @@ class Supervisor:
         """Stops the processes that `names` select. Returns when they have ended. Raises UsageError for an unknown name."""
         await asyncio.gather(*(self._children[name].stop() for name in control.matching(names, list(self._children))))
 
+    async def remove(self, names: Sequence[str]) -> None:
+        """Stops the processes with exactly these names and forgets them. Ignores unknown names."""
+        for name in names:
+            if child := self._children.get(name):
+                await child.stop()
+                self._children.pop(name, None)
+                await child.close()
+
     def kill(self) -> None:
         """Kills all processes."""
         for child in self._children.values():
@@ -223,7 +231,7 @@ class Supervisor:
     async def _stop_all(self) -> None:
         for stage in sorted({child.spec.stage for child in self._children.values()}, reverse=True):
             await asyncio.gather(*(child.stop() for child in self._children.values() if child.spec.stage == stage))
-        for child in self._children.values():
+        for child in list(self._children.values()):
             await child.close()
 
 

@@ -1,0 +1,189 @@
+"""The settings of a load balancer, which are the catalog's entries of the kind `balancer`, and its HAProxy configuration."""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import msgspec
+
+from sixfold.errors import UsageError
+from sixfold.files import private_files
+from sixfold.files.lock import FileLock
+from sixfold.process import Process
+from sixfold.publisher import Publisher
+from sixfold_events.types.deploy import DeployCatalogChanged, TrafficChangeRequested
+from sixfold_functions.deploy import catalog
+from sixfold_functions.deploy.traffic import haproxy, servers
+
+WAIT_S_MAX = 600
+CHECK_S = 5
+"""Time for an instance to answer one health check."""
+CONFIGURATION, SOCKET = "haproxy.cfg", "admin.sock"
+LISTEN_VARIABLE = "LISTEN_FD"
+"""Tells Sixfold's HAProxy the descriptor of its listening socket."""
+_PATH = re.compile(r"/[A-Za-z0-9._~/?=&%-]{0,200}")
+_POLL_S = 0.1
+
+
+class Balancer(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
+    """One backend of an HAProxy. Raises UsageError for invalid settings."""
+
+    name: str
+    id: str
+    """Differs from the id of an earlier balancer with this name."""
+    backend: str
+    instance_port: int
+    socket: str = ""
+    """The runtime API of the user's HAProxy: a path or `HOST:PORT`. Empty if Sixfold runs HAProxy."""
+    host: str = "127.0.0.1"
+    port: int = 8080
+    """With `host`: where Sixfold's HAProxy listens."""
+    health_path: str = "/"
+    drain_s: float = 60.0
+    """Longest wait for the requests of a blocked instance."""
+    health_s: float = 60.0
+    """Longest wait for an instance to become healthy."""
+
+    def __post_init__(self) -> None:
+        name, port = "1 to 100 letters, digits or . _ -", "1 to 65535"
+        seconds = f"more than 0 and at most {WAIT_S_MAX} seconds"
+        tcp = haproxy.TCP_SOCKET.fullmatch(self.socket)
+        reachable = 0 < int(tcp[2]) < 65536 if tcp else self.socket[:1] in ("", "/")
+        for what, value, valid, expected in (
+            ("the name", self.name, servers.NAME.fullmatch(self.name), name),
+            ("the backend", self.backend, servers.NAME.fullmatch(self.backend), name),
+            ("the socket", self.socket, reachable, "an absolute path or HOST:PORT"),
+            ("the host", self.host, ip_address(self.host), "an IP address"),
+            ("the port", self.port, 0 < self.port < 65536, port),
+            ("the instance port", self.instance_port, 0 < self.instance_port < 65536, port),
+            ("the health path", self.health_path, _PATH.fullmatch(self.health_path), "a URL's path such as /health"),
+            ("the drain limit", self.drain_s, 0 < self.drain_s <= WAIT_S_MAX, seconds),
+            ("the health limit", self.health_s, 0 < self.health_s <= WAIT_S_MAX, seconds),
+        ):
+            if not valid:
+                raise UsageError(f"{what} is {value!r:.120}; expected {expected}")
+
+    @property
+    def url(self) -> str:
+        """Where Sixfold's HAProxy takes requests; empty for the user's."""
+        return "" if self.socket else f"http://{endpoint(self.host, self.port)}"
+
+    def folder(self, data_dir: Path) -> Path:
+        """Returns the folder of Sixfold's HAProxy."""
+        return data_dir.absolute() / "deploy" / "balancers" / self.name
+
+    def socket_in(self, data_dir: Path) -> str:
+        """Returns the address of the runtime API."""
+        return self.socket or str(self.folder(data_dir) / SOCKET)
+
+    def lock(self, data_dir: Path) -> FileLock:
+        """Returns the lock that keeps changes away while a process of Sixfold's HAProxy starts.
+
+        Without it, a change could reach only the old process, after the new one has read the configuration.
+        """
+        private_files.make_folder(self.folder(data_dir))
+        return FileLock(self.folder(data_dir) / "lock")
+
+    async def read(self, data_dir: Path) -> haproxy.Reading:
+        """Returns HAProxy's servers. Raises HAProxyError."""
+        return await haproxy.read(self.socket_in(data_dir), self.backend)
+
+
+def balancers(known: catalog.Catalog) -> dict[str, Balancer]:
+    """Returns the load balancers by name."""
+    return {name: msgspec.convert(each, Balancer) for name, each in sorted(known.all("balancer").items())}
+
+
+def ip_address(text: str) -> str:
+    """Returns an IP address in its normal form; empty if `text` is none."""
+    try:
+        return "" if "%" in text else str(ipaddress.ip_address(text))  # the zone after a % may be any text
+    except ValueError:
+        return ""
+
+
+def endpoint(address: str, port: int) -> str:
+    """Returns `IP:PORT` as HAProxy writes it."""
+    return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
+
+
+def configuration(balancer: Balancer, wanted: Mapping[str, servers.Server]) -> bytes:
+    """Returns the configuration of Sixfold's HAProxy. A process that starts with it has the wanted state at once."""
+    lines = [
+        f"  server {name} {each.address} weight {each.weight} {servers.CHECK}{' disabled' * (each.state != 'ready')}\n"
+        for name, each in wanted.items()
+        if each.address and each.state != "removed"
+    ]
+    return f"""\
+# Sixfold writes this file and replaces it at each change.
+global
+  stats socket unix@{SOCKET} mode 600 level admin
+  hard-stop-after {round(balancer.drain_s * 1000)}ms
+
+defaults
+  mode http
+  # A retry could run a request twice.
+  retries 0
+  no option redispatch
+  # Without this, a reload closes idle connections while their clients send the next request.
+  option idle-close-on-response
+  option forwardfor
+  timeout connect 5s
+  timeout check {CHECK_S}s
+  timeout http-request 30s
+  timeout http-keep-alive 10s
+  timeout client {WAIT_S_MAX}s
+  timeout server {WAIT_S_MAX}s
+
+listen {balancer.backend}
+  bind "fd@${{{LISTEN_VARIABLE}}}"
+  balance roundrobin
+  option httpchk
+  http-check send meth GET uri {balancer.health_path} ver HTTP/1.1 hdr Host localhost
+{"".join(lines)}""".encode()
+
+
+def check_of(name: str) -> TrafficChangeRequested:
+    """Returns the request to compare a balancer's HAProxy with the wanted state."""
+    return TrafficChangeRequested(balancer=name, instance="", action="check")
+
+
+def requests_after(change: DeployCatalogChanged, known: catalog.Catalog) -> list[TrafficChangeRequested]:
+    """Returns what follows from a change of the catalog: a deleted instance leaves all load balancers."""
+    kind, _, name = change.entry.partition("/")
+    if kind == "instance" and not change.document:
+        return [TrafficChangeRequested(balancer=each, instance=name, action="remove") for each in known.all("balancer")]
+    return [check_of(name)] if kind == "balancer" else []
+
+
+async def publish(process: Process, *requests: TrafficChangeRequested) -> None:
+    """Sends requests to `deploy.traffic`."""
+    if requests:
+        await Publisher(process.require_bus(), source="/deploy/traffic", clock=process.clock).publish(*requests)
+
+
+async def withdraw(process: Process, instances: Sequence[str]) -> None:
+    """Takes instances out of all load balancers. Returns when they have no requests, or after the drain limits."""
+
+    async def leave(balancer: Balancer) -> None:
+        requests = [
+            TrafficChangeRequested(balancer=balancer.name, instance=each, action="remove") for each in instances
+        ]
+        await publish(process, *requests)
+        deadline_s = process.clock.monotonic() + balancer.drain_s
+        while process.clock.monotonic() < deadline_s:
+            try:
+                pid, live = await balancer.read(process.data_dir)
+            except haproxy.HAProxyError:
+                return  # it has no requests if it does not run
+            found = [live[each] for each in instances if each in live]
+            old = found and haproxy.old_processes(balancer.socket_in(process.data_dir), pid)
+            if not old and all(each.drained for each in found):
+                return
+            await process.clock.sleep(_POLL_S)
+
+    await asyncio.gather(*map(leave, balancers(await catalog.read(process)).values()))

@@ -1,0 +1,165 @@
+"""The function `deploy.traffic`: stores the wanted state of each load balancer, and keeps HAProxy in that state.
+
+A request only changes the stored state and sets a timer. The check that follows does the work for all instances of the
+balancer, and is repeated until nothing is left to do. The user's HAProxy is checked once a second, because a restart
+or a reload resets it. Sixfold's own HAProxy needs no such checks: its configuration file has the wanted state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import datetime
+import re
+
+import msgspec
+from msgspec.structs import replace
+
+from sixfold import Context, function
+from sixfold import clock as clocks
+from sixfold.errors import UsageError
+from sixfold.files import private_files
+from sixfold_events.types.deploy import DeployCatalogChanged, DeploymentStepReported, TrafficChangeRequested
+from sixfold_functions.deploy import catalog, model
+from sixfold_functions.deploy.traffic import balancer as balancers
+from sixfold_functions.deploy.traffic import haproxy, servers
+from sixfold_functions.deploy.traffic.balancer import Balancer
+from sixfold_functions.deploy.traffic.servers import Facts, Pool
+
+BUSY_S, IDLE_S = 0.1, 1.0
+"""Time between two checks while a change is in progress, and otherwise."""
+PROBES_MAX = 200
+"""Number of health checks at the same time."""
+
+
+@function(
+    name="deploy.traffic",
+    on=TrafficChangeRequested,
+    emits=[DeploymentStepReported, TrafficChangeRequested],
+    reads=DeployCatalogChanged,
+    tables="pools",
+    timeout_s=300,
+)
+async def traffic(event: TrafficChangeRequested, ctx: Context) -> None:
+    """Takes instances out of a load balancer's traffic and puts them back."""
+    name, pools, now_ms = event.balancer, ctx.table("pools"), clocks.now_ms(ctx.clock)
+    known = await catalog.read(ctx.process)
+    balancer = balancers.balancers(known).get(name)
+    stored = await pools.get(name)
+    before = msgspec.msgpack.decode(stored, type=Pool) if stored else None
+    if before and (balancer is None or balancer.id != before.balancer_id):
+        for change in filter(None, (each.change for each in before.servers.values())):
+            ctx.emit(*servers.report(change, now_ms, model.FAILED, f"load balancer {name!r} was deleted"))
+        pools.delete(name)
+        before = None
+    if balancer is None:
+        change = servers.Change(request=event, started_at_ms=now_ms)
+        ctx.emit(*servers.report(change, now_ms, model.FAILED, f"there is no load balancer {name[:120]!r}"))
+        return
+    pool, next_s = before or Pool(balancer_id=balancer.id), 0.0
+    if event.action == "check":
+        pool, reports, settled = await _check(balancer, pool, known, ctx)
+        next_s = BUSY_S if pool.checked_ms else IDLE_S
+    else:
+        (pool, reports), settled = servers.request(pool, event, now_ms), False
+    ctx.emit(*reports)
+    if pool != before:
+        pools.put(name, msgspec.msgpack.encode(pool))
+    if not settled or (balancer.socket and pool.servers):
+        ctx.schedule(datetime.timedelta(seconds=next_s), balancers.check_of(name), name=name)
+
+
+async def _check(
+    balancer: Balancer, pool: Pool, known: catalog.Catalog, ctx: Context
+) -> tuple[Pool, list[DeploymentStepReported], bool]:
+    """Advances all changes. Returns the new state, the reports, and whether HAProxy was found in the wanted state."""
+    facts = await _ask_instances(balancer, pool, known, ctx.clock)
+    try:
+        async with contextlib.AsyncExitStack() as stack:
+            if not balancer.socket:
+                await stack.enter_async_context(balancer.lock(ctx.data_dir).held(ctx.clock, timeout_s=IDLE_S))
+            pool, facts = await _ask_haproxy(balancer, pool, facts, ctx)
+            after, reports = servers.advance(pool, facts)
+            if not balancer.socket:
+                await asyncio.to_thread(_configure, balancer, after, ctx)
+            if facts.live is None:
+                return after, reports, not after.servers
+            commands = servers.commands(after, balancer.backend, facts.live)
+            refusal = await _send(balancer, commands, ctx)
+            if refusal and refusal != pool.refusal:
+                ctx.log.warning("HAProxy refused a command", action="deploy.traffic.refused", refusal=refusal)
+            return replace(after, refusal=refusal), reports, not (commands or after.checked_ms)
+    except (OSError, UsageError) as error:  # the lock or the configuration file
+        return *servers.advance(pool, facts._replace(live=None, problem=str(error))), False
+
+
+async def _ask_instances(balancer: Balancer, pool: Pool, known: catalog.Catalog, clock: clocks.Clock) -> Facts:
+    """Looks up the addresses of the instances that have a change, and checks the health of those that wait for it."""
+    addresses, unhealthy = dict[str, str](), dict[str, str]()
+    turns = asyncio.Semaphore(PROBES_MAX)
+
+    async def ask(name: str, change: servers.Change) -> None:
+        address = balancers.ip_address(catalog.tag_of(known.all("instance").get(name, {}), catalog.ADDRESS_TAG))
+        addresses[name] = address and balancers.endpoint(address, balancer.instance_port)
+        if address and change.request.action == "allow" and not change.switched:
+            async with turns:
+                found = await _probe(address, balancer)
+            url = f"http://{addresses[name]}{balancer.health_path}"
+            unhealthy[name] = found and f"expected a status from 200 to 399 at {url}, found {found}"
+
+    await asyncio.gather(*(ask(name, each.change) for name, each in pool.servers.items() if each.change))
+    return Facts(clocks.now_ms(clock), balancer.drain_s, balancer.health_s, addresses, unhealthy)
+
+
+async def _probe(address: str, balancer: Balancer) -> str:
+    """Returns what an instance answers to its health check; empty if it is healthy."""
+    try:
+        async with asyncio.timeout(balancers.CHECK_S):
+            reader, writer = await asyncio.open_connection(address, balancer.instance_port)
+            with contextlib.closing(writer):
+                writer.write(
+                    f"GET {balancer.health_path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n".encode()
+                )
+                line = await reader.readline()
+    except (OSError, ValueError) as error:
+        return f"no answer ({type(error).__name__})"
+    status = re.match(rb"HTTP/1\.[01] ([0-9]{3})", line)
+    if status is None:
+        return "no HTTP"
+    return "" if 200 <= int(status[1]) < 400 else status[1].decode()
+
+
+async def _ask_haproxy(balancer: Balancer, pool: Pool, facts: Facts, ctx: Context) -> tuple[Pool, Facts]:
+    """Adds HAProxy's servers to the facts, and notes its processes in the pool."""
+    try:
+        pid, live = await balancer.read(ctx.data_dir)
+    except haproxy.HAProxyError as error:
+        return pool, facts._replace(problem=str(error))
+    if pool.pids and pid != pool.pids[0]:
+        pool = replace(pool, reloaded_ms=facts.now_ms)
+    old = haproxy.old_processes(balancer.socket_in(ctx.data_dir), pid, pool.pids)
+    # The end of a process on another machine cannot be seen, so its requests get the whole drain limit.
+    running = facts.now_ms < pool.reloaded_ms + balancer.drain_s * 1000 if old is None else bool(old)
+    return replace(pool, pids=(pid, *(old or ()))), facts._replace(live=live, old_process=running)
+
+
+def _configure(balancer: Balancer, pool: Pool, ctx: Context) -> None:
+    path, text = (
+        balancer.folder(ctx.data_dir) / balancers.CONFIGURATION,
+        balancers.configuration(balancer, pool.servers),
+    )
+    if not path.exists() or path.read_bytes() != text:
+        private_files.replace(path, text)
+
+
+async def _send(balancer: Balancer, commands: list[str], ctx: Context) -> str:
+    """Sends commands to HAProxy. Returns why the first one that failed did so; empty if none did."""
+    refusal = ""
+    for command in commands:
+        try:
+            answer = await haproxy.ask(balancer.socket_in(ctx.data_dir), command)
+        except haproxy.HAProxyError as error:
+            return str(error)
+        if not refusal and servers.is_refusal(command, answer):
+            refusal = f"HAProxy answers `{command}` with {answer[:200]!r}"
+    return refusal

@@ -1,0 +1,112 @@
+"""A client of HAProxy's runtime API. Source: HAProxy 2.6, management guide, "Unix socket commands"."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import csv
+import os
+import re
+from collections.abc import Iterable
+from pathlib import Path
+from typing import NamedTuple
+
+from sixfold.errors import SixfoldError
+from sixfold_functions.deploy.traffic.servers import Status
+
+TIMEOUT_S = 5.0
+"""Time limit of one command."""
+ANSWER_BYTES_MAX = 16 << 20
+TCP_SOCKET = re.compile(r"\[?([A-Za-z0-9.:-]{1,253}?)\]?:([0-9]{1,5})")
+_SERVERS_AND_BACKEND = 6
+"""The types of rows that `show stat` returns: 2 for the backend plus 4 for servers."""
+
+
+class HAProxyError(SixfoldError):
+    """HAProxy does not answer, or its answer is not the expected one."""
+
+
+class Reading(NamedTuple):
+    """What one HAProxy process says about a backend."""
+
+    pid: int
+    servers: dict[str, Status]
+
+
+async def ask(socket: str, command: str) -> str:
+    """Sends a command to a Unix socket (a path) or a TCP socket (`HOST:PORT`). Returns the answer.
+
+    Raises HAProxyError.
+    """
+    try:
+        async with asyncio.timeout(TIMEOUT_S):
+            reader, writer = await _connect(socket)
+            with contextlib.closing(writer):
+                writer.write(f"{command}\n".encode())
+                answer = bytearray()
+                while len(answer) <= ANSWER_BYTES_MAX and (more := await reader.read(1 << 16)):
+                    answer += more
+    except OSError as error:
+        reason = error.strerror or str(error) or f"nothing within {TIMEOUT_S:g} s"
+        raise HAProxyError(f"HAProxy does not answer at {socket} ({reason}); check that it is running") from error
+    if not (answer == b"\n" or answer.endswith(b"\n\n")):  # an empty line ends each answer
+        raise HAProxyError(f"expected an answer of HAProxy's runtime API at {socket}, found {bytes(answer[:80])!r}")
+    return answer.decode(errors="replace").strip()
+
+
+async def _connect(socket: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    if tcp := TCP_SOCKET.fullmatch(socket):
+        return await asyncio.open_connection(tcp[1], int(tcp[2]))
+    descriptor = os.open(socket, os.O_PATH)  # the path itself may be longer than a socket address
+    try:
+        return await asyncio.open_unix_connection(f"/proc/self/fd/{descriptor}")
+    finally:
+        os.close(descriptor)
+
+
+async def read(socket: str, backend: str) -> Reading:
+    """Returns the servers of a backend. Raises HAProxyError."""
+    # One connection, so that both answers come from the same process.
+    answer = await ask(socket, f"show info; show stat {backend} {_SERVERS_AND_BACKEND} -1")
+    info, _, table = answer.partition("\n# ")
+    pid = re.search(r"^Pid: ([0-9]{1,10})$", info, re.MULTILINE)
+    try:
+        rows = {row["svname"]: row for row in csv.DictReader(table.splitlines())}
+        if pid and rows.pop("BACKEND", None):
+            return Reading(int(pid[1]), {name: _status(row) for name, row in rows.items()})
+    except (KeyError, TypeError, ValueError, csv.Error):
+        pass
+    last = answer.rpartition("\n")[2][:120]
+    raise HAProxyError(f"expected the backend {backend!r} in HAProxy at {socket}, found {last!r}; check its name")
+
+
+def _status(row: dict[str, str]) -> Status:
+    return Status(
+        status=row["status"],
+        address=row["addr"],
+        weight=int(row["uweight"]),
+        connections=int(row["scur"]) + int(row["qcur"]),
+        sessions=int(row["stot"]),
+    )
+
+
+def old_processes(socket: str, pid: int, earlier: Iterable[int] = ()) -> list[int] | None:
+    """Returns the processes that still finish their requests after a reload; None if HAProxy runs elsewhere.
+
+    They are among the `earlier` processes and those that the option `-sf` of the process `pid` names.
+    """
+    tcp, words = TCP_SOCKET.fullmatch(socket), _command_of(pid)
+    if not words or (tcp and not re.fullmatch(r"localhost|::1|127\.[0-9.]+", tcp[1])):
+        return None
+    named = re.search(r" -sf((?: [0-9]+)+)", " ".join(words))
+    candidates = {*earlier, *map(int, named[1].split() if named else ())} - {pid}
+    return sorted(each for each in candidates if _command_of(each))
+
+
+def _command_of(pid: int) -> list[str]:
+    """Returns the command line of a living HAProxy process; empty if `pid` is none."""
+    try:
+        words = Path(f"/proc/{pid}/cmdline").read_text(errors="replace").split("\0")
+    except OSError:
+        return []
+    return words if "haproxy" in Path(words[0]).name else []

@@ -1,0 +1,275 @@
+"""Decides which servers of a load balancer get traffic, and which commands bring HAProxy there.
+
+The functions are pure. `request` notes a change. `advance` takes the next step of every change, from what HAProxy and
+the instances say. `commands` compares the wanted state with HAProxy's, so it also repairs a restart or a reload.
+
+| change | first stage ends when | then the server is | second stage ends when |
+|---|---|---|---|
+| allow | the instance answers its health check | `ready` | HAProxy says `UP` |
+| block | enough other servers are `UP` | `blocked` | it has no connection |
+| remove | at once | `blocked` | it has no connection; then it is `removed` |
+
+The two stages never end in the same call. So the wanted state is durable before anybody acts on the report.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Literal, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from sixfold_events.types.deploy import DeploymentStepReported, Step, TrafficChangeRequested
+from sixfold_functions.deploy import model
+
+NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
+"""Names of balancers, backends and servers. Nothing else may go into a command or a configuration."""
+CHECK = "check inter 1s fastinter 250ms rise 2 fall 3"
+"""HAProxy's health check of each server."""
+WEIGHT_MAX = 256
+REMOVED_MAX = 200
+"""Number of removed servers that a pool remembers, because a reload of the user's configuration may bring them back."""
+PAUSE_MS_MAX = 10_000
+"""A longer time between two checks is an outage of Sixfold. The rest of it does not count toward time limits."""
+_EVENTS = {action: event for event, action in model.TRAFFIC.items()}
+
+
+class Status(msgspec.Struct, frozen=True, kw_only=True):
+    """What HAProxy says about a server."""
+
+    status: str
+    """For example `UP`, `UP 1/3` (no check has confirmed it), `DOWN`, `MAINT` or `no check`."""
+    address: str
+    weight: int
+    connections: int
+    """Requests in progress or in its queue."""
+    sessions: int = 0
+    """Requests since HAProxy started."""
+
+    @property
+    def drained(self) -> bool:
+        """Whether it has no request and gets none."""
+        return self.status == "MAINT" and not self.connections
+
+
+class Change(msgspec.Struct, frozen=True, kw_only=True):
+    """A request that has not ended."""
+
+    request: TrafficChangeRequested
+    started_at_ms: int
+    switched: bool = False
+    """Whether it is in its second stage."""
+    waited_ms: int = 0
+    """Time in this stage."""
+
+
+class Server(msgspec.Struct, frozen=True, kw_only=True):
+    """The wanted state of an instance in a load balancer."""
+
+    state: Literal["ready", "blocked", "removed"] | None = None
+    """None leaves it as HAProxy has it."""
+    address: str = ""
+    """`IP:PORT`."""
+    weight: int | None = None
+    change: Change | None = None
+
+
+class Pool(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of a load balancer."""
+
+    balancer_id: str
+    servers: dict[str, Server] = {}
+    checked_ms: int = 0
+    """Time of the last check; 0 if no change was in progress after it."""
+    pids: tuple[int, ...] = ()
+    """HAProxy's current process, then the old ones that were still alive."""
+    reloaded_ms: int = 0
+    """When a new process was first seen."""
+    refusal: str = ""
+    """HAProxy's answer to a command of the last check that it did not execute."""
+
+
+class Facts(NamedTuple):
+    """What a check has found."""
+
+    now_ms: int
+    drain_s: float
+    health_s: float
+    addresses: Mapping[str, str]
+    """`IP:PORT` of the instances with a change; empty for one without a valid address."""
+    unhealthy: Mapping[str, str]
+    """For each instance that waits for its health check: why it failed; empty if it passed."""
+    live: Mapping[str, Status] | None = None
+    """HAProxy's servers; None if they could not be read."""
+    problem: str = ""
+    """Why they could not be read."""
+    old_process: bool = False
+    """Whether a process from before a reload may still have requests."""
+
+
+def request(pool: Pool, wanted: TrafficChangeRequested, now_ms: int) -> tuple[Pool, list[DeploymentStepReported]]:
+    """Notes a request. Returns the new state, and the reports on requests that end because of it."""
+    name, change = wanted.instance, Change(request=wanted, started_at_ms=now_ms)
+    if not NAME.fullmatch(name):
+        problem = f"HAProxy cannot have a server {name[:120]!r}; expected a name of letters, digits and . _ -"
+        return pool, report(change, now_ms, model.FAILED, problem)
+    server, reports = pool.servers.get(name, Server()), []
+    if wanted.action in ("allow", "weigh"):
+        server = replace(server, weight=max(1, min(wanted.weight, WEIGHT_MAX)))
+    if wanted.action in (*_EVENTS, "remove") and not (server.change and server.change.request == wanted):
+        if server.change:
+            reports = report(server.change, now_ms, model.FAILED, f"replaced by a request to {wanted.action} it")
+        server = replace(server, change=change)
+    return replace(pool, servers={**pool.servers, name: server}), reports
+
+
+def report(change: Change, now_ms: int, status: str, message: str) -> list[DeploymentStepReported]:
+    """Returns the report on the end of a change; none if no deployment waits for it."""
+    asked = change.request
+    if asked.action not in _EVENTS or not asked.command_id:
+        return []
+    step = Step(
+        lifecycle_event=_EVENTS[asked.action],
+        status=status,
+        message=message,
+        error_code="UnknownError" if status == model.FAILED else "",
+        started_at_ms=change.started_at_ms,
+        ended_at_ms=now_ms,
+    )
+    ids = {"group_id": asked.group_id, "deployment_id": asked.deployment_id, "command_id": asked.command_id}
+    return [DeploymentStepReported(**ids, instance=asked.instance, step=step)]
+
+
+class _Next(NamedTuple):
+    """The next state of a server. With a `status`, its change has ended."""
+
+    server: Server
+    status: str = ""
+    message: str = ""
+
+
+def advance(pool: Pool, facts: Facts) -> tuple[Pool, list[DeploymentStepReported]]:
+    """Takes the next step of every change. Returns the new state, and the reports on the changes that have ended."""
+    passed_ms = max(0, min(facts.now_ms - pool.checked_ms, PAUSE_MS_MAX)) if pool.checked_ms else 0
+    servers, reports = dict(pool.servers), []
+    up = {name for name, each in (facts.live or {}).items() if each.status == "UP"}
+    up -= {name for name, each in servers.items() if each.state in ("blocked", "removed")}
+    for name, before in pool.servers.items():
+        server = before
+        if before.change is not None:
+            change = replace(before.change, waited_ms=before.change.waited_ms + passed_ms)
+            server = replace(before, change=change)
+            if change.request.action == "allow":
+                server, status, message = _allow(name, server, change, facts, pool.refusal)
+            elif change.switched:
+                server, status, message = _drain(name, server, change, facts, pool.refusal)
+            else:
+                server, status, message = _take_out(name, server, change, facts, len(up) - (name in up))
+            if status:
+                reports += report(change, facts.now_ms, status, message)
+                server = replace(server, change=None)
+            if server.state == "blocked":
+                up.discard(name)
+        servers[name] = server
+        if facts.live is not None and name not in facts.live and not (server.state or server.change):
+            del servers[name]
+    for name in [name for name, each in servers.items() if each.state == "removed" and not each.change][:-REMOVED_MAX]:
+        del servers[name]
+    changing = any(each.change for each in servers.values())
+    return replace(pool, servers=servers, checked_ms=facts.now_ms if changing else 0), reports
+
+
+def _switched(server: Server, change: Change, **fields: object) -> _Next:
+    return _Next(replace(server, change=replace(change, switched=True, waited_ms=0), **fields))
+
+
+def _allow(name: str, server: Server, change: Change, facts: Facts, refusal: str) -> _Next:
+    live, blocked = (facts.live or {}).get(name), replace(server, state="blocked")
+    if change.switched:
+        if live and (live.status, live.address) == ("UP", server.address):
+            return _Next(server, model.SUCCEEDED)
+        found = f"HAProxy's status of the server is {live.status if live else 'missing'!r}, expected 'UP'"
+        problem = refusal or f"{found}; the server needs a `check` that passes"
+    elif not facts.addresses[name]:
+        advice = f"set it with `sixfold deploy register {name} --tag Address=IP`"
+        return _Next(blocked, model.FAILED, f"the instance has no tag Address with an IP address; {advice}")
+    elif not (problem := facts.unhealthy[name]) and facts.live is not None:
+        return _switched(server, change, state="ready", address=facts.addresses[name])
+    if change.waited_ms < facts.health_s * 1000:
+        return _Next(server)
+    return _Next(blocked, model.FAILED, f"gets no traffic after {facts.health_s:g} s: {facts.problem or problem}")
+
+
+def _take_out(name: str, server: Server, change: Change, facts: Facts, others_up: int) -> _Next:
+    if change.request.action == "remove":
+        if facts.live is not None and name not in facts.live and not server.state:
+            return _Next(server, model.SUCCEEDED)
+        return _switched(server, change, state="blocked")
+    if facts.live is not None:
+        live, address = facts.live.get(name), facts.addresses[name]
+        if live is None and address:
+            for other, each in facts.live.items():
+                if each.address == address and not each.drained:
+                    problem = f"HAProxy's server at {address} is named {other!r}; name it {name!r}, like the instance"
+                    return _Next(server, model.FAILED, problem)
+        # A server that a reload has dropped is about to be added again.
+        serves = live.status.startswith(("UP", "no check")) if live else server.state == "ready"
+        if not serves or server.state == "blocked" or others_up >= change.request.up_min:
+            return _switched(server, change, state="blocked")
+    if change.waited_ms < facts.health_s * 1000:
+        return _Next(server)
+    problem = facts.problem or f"{others_up} other servers are UP, expected {change.request.up_min}; repair them first"
+    return _Next(server, model.FAILED, f"was not taken out within {facts.health_s:g} s: {problem}")
+
+
+def _drain(name: str, server: Server, change: Change, facts: Facts, refusal: str) -> _Next:
+    live = (facts.live or {}).get(name)
+    ended = replace(server, state="removed") if change.request.action == "remove" else server
+    if facts.live is not None and (live is None or live.drained) and not facts.old_process:
+        return _Next(ended, model.SUCCEEDED)
+    if change.waited_ms < facts.drain_s * 1000:
+        return _Next(server)
+    if facts.live is None or (live and live.status != "MAINT"):
+        problem = facts.problem or refusal or "HAProxy does not keep it in maintenance"
+        return _Next(ended, model.FAILED, f"may still have traffic after {facts.drain_s:g} s: {problem}")
+    left = f"open connections: {live.connections}" if live and live.connections else "an old HAProxy process still runs"
+    return _Next(ended, model.SUCCEEDED, f"continues after the drain limit of {facts.drain_s:g} s; {left}")
+
+
+def commands(pool: Pool, backend: str, live: Mapping[str, Status]) -> list[str]:
+    """Returns the commands that bring HAProxy closer to the wanted state; none if it is there.
+
+    Those that take a server out come last, so that a repair never leaves the backend empty.
+    """
+    found = [
+        command
+        for name, server in pool.servers.items()
+        for command in _commands(f"{backend}/{name}", server, live.get(name))
+    ]
+    return sorted(found, key=lambda command: command.endswith("state maint"))
+
+
+def _commands(path: str, server: Server, live: Status | None) -> list[str]:
+    # A server that was added at run time is in maintenance, and its check does not run.
+    enable = [f"enable health {path}", f"set server {path} state ready"]
+    if live is None:
+        add = f"add server {path} {server.address} weight {server.weight} {CHECK}"
+        return [add, *enable] if server.state == "ready" else []
+    if server.state in ("blocked", "removed") or (server.state == "ready" and live.address != server.address):
+        if live.status != "MAINT":
+            return [f"set server {path} state maint"]
+        if server.state == "ready" and live.drained:  # a busy server would keep using connections to the old address
+            host, _, port = server.address.rpartition(":")
+            return [f"set server {path} addr {host.strip('[]')} port {port}"]
+        return [f"del server {path}"] if server.state == "removed" else []
+    weigh = [f"set server {path} weight {server.weight}"] if server.weight not in (None, live.weight) else []
+    return [*weigh, *enable] if server.state == "ready" and live.status in ("MAINT", "DRAIN") else weigh
+
+
+def is_refusal(command: str, answer: str) -> bool:
+    """Returns whether HAProxy's answer means that it did not execute a command of `commands`."""
+    if command.startswith("enable health") or " addr " in command:
+        return False  # the next reading shows the result
+    return answer not in ("", "New server registered.", "Server deleted.")

@@ -1,0 +1,136 @@
+"""The service `deploy.balancer`: runs the HAProxy of a load balancer that has no `--socket`.
+
+The service owns the listening socket and passes it to each HAProxy process. So new connections wait, and are not
+refused, while HAProxy is reloaded (SIGHUP) or started again after a crash.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ctypes
+import os
+import signal
+import socket
+
+import structlog
+
+from sixfold.bus import Bus
+from sixfold.errors import UsageError
+from sixfold.files import private_files
+from sixfold.process import Process
+from sixfold_events.type_registry import TypeRegistry
+from sixfold_functions import debian
+from sixfold_functions.deploy import catalog
+from sixfold_functions.deploy.traffic import balancer as balancers
+from sixfold_functions.deploy.traffic.balancer import Balancer
+from sixfold_functions.deploy.traffic.haproxy import HAProxyError
+
+NAME = "deploy.balancer"
+START_S = 30.0
+STOP_S = 2.0
+"""Time for requests to end when the service stops."""
+_POLL_S = 0.02
+_BACKLOG = 4096
+_PR_SET_PDEATHSIG = 1
+"""From linux/prctl.h; see prctl(2)."""
+
+
+async def current(bus: Bus, registry: TypeRegistry) -> list[dict[str, str]]:
+    """Returns the options of the service's processes: one for each load balancer whose HAProxy Sixfold runs."""
+    known = await catalog.snapshot(bus, registry)
+    return [{"name": name} for name, each in known.all("balancer").items() if not each.get("socket")]
+
+
+def programs() -> debian.Programs:
+    """Returns the place of HAProxy: this machine, or Debian's package in the user's cache. Raises UsageError."""
+    with contextlib.suppress(debian.PackageError):
+        installed = debian.Programs()
+        installed.path("haproxy")
+        return installed
+    try:
+        return debian.fetch("haproxy", ["haproxy"])
+    except debian.PackageError as error:
+        raise UsageError(f"there is no HAProxy; install the package haproxy, 2.6 or newer ({error})") from error
+
+
+def listen(host: str, port: int) -> socket.socket:
+    """Opens a listening socket. Raises UsageError."""
+    try:
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        return socket.create_server((host, port), family=family, backlog=_BACKLOG)
+    except OSError as error:
+        reason = os.strerror(error.errno or 0)
+        raise UsageError(f"cannot listen on port {port} of {host} ({reason}); choose another --port") from error
+
+
+async def run(process: Process) -> None:
+    """Runs the HAProxy of the load balancer `--name` until the process is stopped."""
+    name = process.options.get("name", "")
+    balancer = balancers.balancers(await catalog.read(process)).get(name)
+    if balancer is None or balancer.socket:
+        raise UsageError(f"Sixfold runs no load balancer {name!r}; list them with `sixfold deploy balancer list`")
+    reload, children = asyncio.Event(), list[asyncio.subprocess.Process]()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload.set)
+    with listen(balancer.host, balancer.port) as listener:
+        try:
+            while not process.stopping.is_set():
+                reload.clear()
+                children[:] = [each for each in children if each.returncode is None]
+                try:
+                    await _start(process, balancer, listener, children)
+                except HAProxyError as error:
+                    if len(children) == 0 or children[-1].returncode is not None:
+                        raise
+                    structlog.get_logger().error("the old process continues", action="reload_failed", error=str(error))
+                process.ready()
+                waits = [asyncio.ensure_future(each.wait()) for each in (process.stopping, reload, children[-1])]
+                await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+                for each in waits:
+                    each.cancel()
+        finally:
+            await asyncio.gather(*map(_stop, children))
+
+
+async def _start(
+    process: Process, balancer: Balancer, listener: socket.socket, children: list[asyncio.subprocess.Process]
+) -> None:
+    """Starts an HAProxy process that replaces `children`, and appends it to them. Raises HAProxyError."""
+    found, folder = await asyncio.to_thread(programs), balancer.folder(process.data_dir)
+    prctl = ctypes.CDLL(None).prctl
+    async with balancer.lock(process.data_dir).held(process.clock):
+        private_files.write_new(folder / balancers.CONFIGURATION, balancers.configuration(balancer, {}))
+        child = await asyncio.create_subprocess_exec(
+            *(found.path("haproxy"), "-db", "-f", str(folder / balancers.CONFIGURATION)),
+            *(("-sf", *(str(each.pid) for each in children)) if children else ()),
+            cwd=folder,
+            env={**found.environment, balancers.LISTEN_VARIABLE: str(listener.fileno())},
+            pass_fds=[listener.fileno()],
+            start_new_session=True,
+            preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0),  # it must not outlive the service
+        )
+        children.append(child)
+        deadline_s = process.clock.monotonic() + START_S
+        while await _pid_of(balancer, process) != child.pid:
+            if child.returncode is not None or process.clock.monotonic() > deadline_s:
+                await _stop(children.pop())
+                raise HAProxyError(f"HAProxy did not start; see `sixfold logs {NAME}.{balancer.name}`")
+            await process.clock.sleep(_POLL_S)
+    structlog.get_logger().info("HAProxy has started", action="haproxy_started", pid=child.pid)
+    await balancers.publish(process, balancers.check_of(balancer.name))  # the configuration file may have been lost
+
+
+async def _pid_of(balancer: Balancer, process: Process) -> int:
+    try:
+        return (await balancer.read(process.data_dir)).pid
+    except HAProxyError:
+        return 0
+
+
+async def _stop(child: asyncio.subprocess.Process) -> None:
+    with contextlib.suppress(ProcessLookupError):
+        child.send_signal(signal.SIGUSR1)
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(child.wait(), STOP_S)
+        child.kill()
+    await child.wait()

@@ -1,0 +1,243 @@
+"""`deploy.traffic` with the user's own HAProxy. The test sends the requests and plays the instances."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import itertools
+import socket
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+import pytest_asyncio
+from tests.functions.deploy.system import System
+from tests.support.waiting import eventually
+
+from sixfold.errors import UsageError
+from sixfold_events.types.deploy import DeploymentStepReported, Step, TrafficChangeRequested
+from sixfold_functions import debian
+from sixfold_functions.deploy import catalog, registration
+from sixfold_functions.deploy.traffic import balancer as balancers
+from sixfold_functions.deploy.traffic import haproxy, service
+from sixfold_functions.deploy.traffic.balancer import Balancer
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+ADDRESSES = {"a": "127.0.7.1", "b": "127.0.7.2", "c": "127.0.7.3"}
+NUMBERS = itertools.count()
+
+
+@dataclasses.dataclass
+class Site:
+    """An HAProxy whose configuration has the server `a`, and the instances `a`, `b` and `c`."""
+
+    system: System
+    folder: Path
+    balancer: Balancer
+    sockets: dict[str, socket.socket]
+    """Listening sockets: `front` and `admin` of HAProxy, and one for each instance."""
+    sick: set[str] = dataclasses.field(default_factory=set)
+    holding: set[str] = dataclasses.field(default_factory=set)
+    processes: list[asyncio.subprocess.Process] = dataclasses.field(default_factory=list)
+
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        name = next(name for name, each in ADDRESSES.items() if each == writer.get_extra_info("sockname")[0])
+        with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.IncompleteReadError):
+            if (await reader.readuntil(b"\r\n\r\n")).startswith(b"POST"):
+                self.holding.add(name)
+                await reader.readexactly(1)
+            status = 503 if name in self.sick else 200
+            writer.write(f"HTTP/1.1 {status} X\r\nContent-Length: 0\r\nConnection: close\r\n\r\n".encode())
+
+    async def start(self) -> None:
+        """Starts HAProxy, or reloads it."""
+        front, admin = self.sockets["front"].fileno(), self.sockets["admin"].fileno()
+        (self.folder / "haproxy.cfg").write_text(
+            f"global\n stats socket fd@{admin} level admin\n"
+            f"listen app\n mode http\n bind fd@{front}\n timeout client 5m\n timeout server 5m\n timeout connect 1m\n"
+            " timeout check 1m\n balance roundrobin\n option httpchk\n"
+            f" server a {ADDRESSES['a']}:{self.balancer.instance_port} check\n"
+        )
+        old = [str(each.pid) for each in self.processes if each.returncode is None]
+        words = [service.programs().path("haproxy"), "-db", "-f", str(self.folder / "haproxy.cfg")]
+        started = await asyncio.create_subprocess_exec(*words, *(["-sf", *old] if old else []), pass_fds=[front, admin])
+        self.processes.append(started)
+
+        async def answers() -> bool:
+            with contextlib.suppress(haproxy.HAProxyError):
+                return (await self.balancer.read(self.folder)).pid == started.pid
+            return False
+
+        await eventually(answers, "the new HAProxy answers")
+
+    async def set(self, **settings: Any) -> None:
+        self.balancer = msgspec.structs.replace(self.balancer, **settings)
+        await catalog.write(self.system.process, ("balancer", self.balancer.name, msgspec.to_builtins(self.balancer)))
+
+    async def ask(self, action: str, instance: str, **fields: Any) -> str:
+        command_id = f"command-{next(NUMBERS)}"
+        request = TrafficChangeRequested(
+            balancer=self.balancer.name, instance=instance, action=action, group_id="g", command_id=command_id, **fields
+        )
+        await balancers.publish(self.system.process, request)
+        return command_id
+
+    async def answer(self, command_id: str) -> Step:
+        found = await self.system.eventually(DeploymentStepReported, lambda each: each.command_id == command_id)
+        assert found[0].step is not None
+        return found[0].step
+
+    async def do(self, action: str, instance: str, **fields: Any) -> tuple[str, str]:
+        step = await self.answer(await self.ask(action, instance, **fields))
+        return step.status, step.message
+
+    async def shows(self, **expected: tuple[str, int]) -> None:
+        """Waits until HAProxy has exactly these servers, with these statuses and weights."""
+
+        async def same() -> bool:
+            live = (await self.balancer.read(self.folder)).servers
+            return {name: (each.status, each.weight) for name, each in live.items()} == expected
+
+        await eventually(same, f"HAProxy shows {expected}")
+
+    @contextlib.asynccontextmanager
+    async def request_at_a(self) -> AsyncIterator[None]:
+        """Keeps a request in progress, and checks that it ends well."""
+        reader, writer = await asyncio.open_connection(*self.sockets["front"].getsockname())
+        with contextlib.closing(writer):
+            writer.write(b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\nConnection: close\r\n\r\n")
+            await eventually(lambda: self.holding == {"a"}, "the request has arrived")
+            yield
+            writer.write(b".")
+            assert (await reader.read()).startswith(b"HTTP/1.1 200")
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def site(system: System, tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Site]:
+    async with contextlib.AsyncExitStack() as stack:
+        sockets = {name: stack.enter_context(socket.create_server(("127.0.0.1", 0))) for name in ("front", "admin")}
+        admin, port = (sockets[name].getsockname()[1] for name in ("admin", "front"))
+        address = f"127.0.0.1:{admin}"
+        if getattr(request, "param", "") == "unix":
+            address = str(tmp_path / "s")
+            sockets["admin"] = stack.enter_context(socket.create_server(address, family=socket.AF_UNIX))
+        balancer = Balancer(name=f"own-{next(NUMBERS)}", id="1", backend="app", instance_port=port, socket=address)
+        made = Site(system, tmp_path, balancer, sockets)
+        for name, each in ADDRESSES.items():
+            stack.callback((await asyncio.start_server(made.serve, each, port)).close)
+            await registration.register(system.process, name, tags={"Address": each})
+        try:
+            await made.start()
+            await made.set(drain_s=600, health_s=600)
+            await made.shows(a=("UP", 1))
+            yield made
+        finally:
+            await catalog.write(system.process, ("balancer", balancer.name, None))
+            for process in made.processes:
+                with contextlib.suppress(ProcessLookupError):
+                    process.kill()
+                await process.wait()
+
+
+@pytest.mark.parametrize("site", ["tcp", "unix"], indirect=True)
+async def test_a_server_is_not_drained_while_the_process_before_a_reload_has_a_request_at_it(site: Site) -> None:
+    async with site.request_at_a():
+        await site.start()
+        blocking = await site.ask("block", "a")
+        await site.shows(a=("MAINT", 1))
+        assert await site.do("allow", "b") == ("Succeeded", "")  # others do not wait, and several checks have passed
+        assert blocking not in [each.command_id for each in await site.system.events(DeploymentStepReported)]
+    step = await site.answer(blocking)
+    assert (step.lifecycle_event, step.status, step.message) == ("BlockTraffic", "Succeeded", "")
+
+
+async def test_servers_states_and_weights_return_after_a_reload_and_a_crash(site: Site) -> None:
+    await site.ask("weigh", "c", weight=9)
+    await site.ask("weigh", "a", weight=5)
+    await site.shows(a=("UP", 5))
+    assert await site.do("allow", "b", weight=30) == await site.do("block", "a", up_min=1) == ("Succeeded", "")
+    await site.ask("weigh", "a", weight=6)
+    await site.ask("weigh", "b", weight=40)
+    await site.shows(a=("MAINT", 5), b=("UP", 40))
+    await site.start()
+    await site.shows(a=("MAINT", 1), b=("UP", 40))
+    await registration.deregister(site.system.process, "a")
+    await site.shows(b=("UP", 40))
+    site.processes[-1].kill()
+    await site.processes[-1].wait()
+    await site.start()
+    await site.shows(b=("UP", 40))
+
+
+async def test_an_instance_gets_traffic_at_its_current_address_only_when_it_is_healthy(site: Site) -> None:
+    site.sick.add("b")
+    replaced = await site.ask("allow", "b")
+    assert await site.do("block", "b") == ("Succeeded", "")
+    assert (await site.answer(replaced)).message == "replaced by a request to block it"
+    allowing = await site.ask("allow", "b")
+    assert await site.do("allow", "c") == ("Succeeded", "")
+    await site.shows(a=("UP", 1), c=("UP", 100))
+    site.sick.clear()
+    assert (await site.answer(allowing)).status == "Succeeded"
+    await registration.register(site.system.process, "c", tags={"Address": ADDRESSES["b"]})
+    assert await site.do("allow", "c") == ("Succeeded", "")
+    assert (await site.balancer.read(site.folder)).servers["c"].address.startswith(ADDRESSES["b"])
+
+
+async def test_every_request_is_answered_in_time_with_the_reason(site: Site) -> None:
+    await site.set(drain_s=0.3, health_s=0.3)
+    site.sick.add("b")
+    await registration.register(site.system.process, "nowhere")
+    await registration.register(site.system.process, "twin", tags={"Address": ADDRESSES["a"]})
+    for action, instance, up_min, reason in (
+        ("block", "a", 1, "0 other servers are UP, expected 1"),
+        ("block", "twin", 0, "is named 'a'; name it 'twin'"),
+        ("allow", "b", 0, "found 503"),
+        ("allow", "nowhere", 0, "has no tag Address"),
+        ("allow", "two words", 0, "expected a name of letters"),
+    ):
+        status, message = await site.do(action, instance, up_min=up_min)
+        assert (status, reason in message) == ("Failed", True), message
+    await site.shows(a=("UP", 1))
+    async with site.request_at_a():
+        assert await site.do("block", "a") == (
+            "Succeeded",
+            "continues after the drain limit of 0.3 s; open connections: 1",
+        )
+    await site.set(backend="other")
+    assert "expected the backend 'other'" in (await site.do("block", "b"))[1]
+    await site.set(socket=str(site.folder / "missing"))
+    assert "HAProxy does not answer" in (await site.do("block", "b"))[1]
+    await site.set(health_s=600)
+    waiting = await site.ask("allow", "b")
+    await catalog.write(site.system.process, ("balancer", site.balancer.name, None))
+    assert (await site.answer(waiting)).status == "Failed"
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"name": "a/b"},
+        {"backend": "two words"},
+        {"socket": "host:0"},
+        {"host": "fe80::1%eth0"},
+        {"instance_port": 0},
+        {"health_path": "/a b"},
+        {"drain_s": 601},
+        {"health_s": 0},
+    ],
+    ids=str,
+)
+async def test_invalid_settings_are_refused(wrong: dict[str, Any]) -> None:
+    valid: dict[str, Any] = {"name": "web", "id": "1", "backend": "web", "instance_port": 80}
+    with pytest.raises(UsageError, match="; expected "):
+        Balancer(**{**valid, **wrong})
+
+
+async def test_one_line_says_what_to_install_if_haproxy_cannot_be_had(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(debian.shutil, "which", lambda *_, **__: None)  # type: ignore[attr-defined]
+    with pytest.raises(UsageError, match=r"^there is no HAProxy; install the package haproxy.*has no apt-get\)$"):
+        service.programs()

@@ -1,0 +1,373 @@
+"""Releases behind Sixfold's HAProxy, in a system that `sixfold up` runs, while clients send requests."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import itertools
+import json
+import os
+import shlex
+import signal
+import sys
+from collections import Counter
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+import pytest_asyncio
+from tests.support import leftovers
+from tests.support.patience import PATIENCE
+from tests.support.tree import Tree
+from tests.support.waiting import eventually
+
+from sixfold import capability
+from sixfold.bus import open_bus
+from sixfold.process import Process
+from sixfold.supervisor import control
+from sixfold_events.types.deploy import DeploymentChanged, TrafficChangeRequested
+from sixfold_functions.deploy import catalog, client, fleet, model
+from sixfold_functions.deploy.traffic import balancer as balancers
+from sixfold_functions.deploy.traffic import haproxy
+
+pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.slow, pytest.mark.timeout(600)]
+NUMBERS = itertools.count()
+PORT = 8481
+SERVER = f"""
+import os, socketserver
+revision, instance = os.environ["BUNDLE_COMMIT"], os.environ["INSTANCE_ID"]
+class Handler(socketserver.StreamRequestHandler):
+    def handle(self):
+        first = self.rfile.readline()
+        while self.rfile.readline().strip():
+            pass
+        self.rfile.read(first.startswith(b"POST"))
+        status = 503 if revision == "sick" and b"/health" in first else 200
+        head = f"HTTP/1.1 {{status}} X\\r\\nRevision: {{revision}}\\r\\nInstance: {{instance}}\\r\\n"
+        self.wfile.write(head.encode() + b"Content-Length: 0\\r\\nConnection: close\\r\\n\\r\\n")
+class Server(socketserver.ThreadingTCPServer):
+    allow_reuse_address, request_queue_size = True, 128
+server = Server((os.environ["INSTANCE_ADDRESS"], {PORT}), Handler)
+if pid := os.fork():
+    open(os.environ["INSTANCE_ROOT"] + "/pid", "w").write(str(pid))
+    os._exit(0)
+os.setsid()
+server.serve_forever()
+"""
+HOOKS = {
+    "ApplicationStop": 'pid=$(cat "$INSTANCE_ROOT/pid"); kill -9 $pid; while grep -q . /proc/$pid/cmdline; do :; done',
+    "ApplicationStart": f"{sys.executable} -I -S server.py >/dev/null 2>&1",
+    "ValidateService": '[ "$BUNDLE_COMMIT" != invalid ]',
+}
+
+
+@dataclasses.dataclass
+class Site:
+    """A system, and the name of one test's application, group, fleet and load balancer."""
+
+    tree: Tree
+    process: Process
+    name: str = ""
+    url: str = ""
+
+    async def sixfold(self, line: str, *, code: int = 0) -> Any:
+        """Returns the JSON that `sixfold deploy …` prints, or its error message. NAME stands for the test's name."""
+        words = [
+            "--data-dir",
+            str(self.tree.data_dir),
+            "deploy",
+            *shlex.split(line.replace("NAME", self.name)),
+            "--json",
+        ]
+        pipe = asyncio.subprocess.PIPE
+        command = await asyncio.create_subprocess_exec(
+            sys.executable, "-m", "sixfold", *words, stdout=pipe, stderr=pipe
+        )
+        printed, errors = await command.communicate()
+        assert command.returncode == code, (printed, errors)
+        return json.loads(printed) if printed else errors.decode()
+
+    async def set_up(self, *, fleet: str = "", balancer: str = "") -> list[str]:
+        """Releases `v1` to two new instances behind a new load balancer. Returns their names."""
+        self.name = f"web{next(NUMBERS)}"
+        made, created = await asyncio.gather(
+            self.sixfold(f"fleet create NAME --size 2 {fleet}"),
+            self.sixfold(f"balancer create NAME --port 0 --instance-port {PORT} --health-path /health {balancer}"),
+        )
+        self.url = created["url"]
+        await self.sixfold("group set NAME NAME --balancer NAME")
+        await self.reaches(await self.release("v1"), "Succeeded")
+        return sorted(made["instances"])
+
+    async def release(self, revision: str) -> str:
+        folder = self.tree.data_dir.parent / "revision"
+        line = f"create --application NAME --group NAME --directory {folder} --revision {revision}"
+        return str((await self.sixfold(line))["deployment_id"])
+
+    async def reaches(self, deployment_id: str, status: str) -> DeploymentChanged:
+        async def look() -> DeploymentChanged | None:
+            found = (await client.history(self.process)).deployments.get(deployment_id)
+            return found if found and found.status in (status, *model.ENDED) else None
+
+        found = await eventually(look, f"{deployment_id} is {status}", 120)
+        assert found is not None
+        assert found.status == status, found.reason
+        return found
+
+    async def read(self) -> haproxy.Reading:
+        balancer = balancers.balancers(await catalog.read(self.process))[self.name]
+        try:
+            return await balancer.read(self.process.data_dir)
+        except haproxy.HAProxyError:
+            return haproxy.Reading(0, {})
+
+    async def shows(self, expected: dict[str, tuple[str, int]]) -> None:
+        """Waits until these instances have these statuses and weights in HAProxy."""
+
+        async def same() -> bool:
+            live = (await self.read()).servers
+            return {name: (each.status, each.weight) for name, each in live.items() if name in expected} == expected
+
+        await eventually(same, f"HAProxy shows {expected}", 60)
+
+    async def members(self) -> list[str]:
+        known = await catalog.read(self.process)
+        return [each["instanceName"] for each in known.selected(known.group(self.name, self.name) or {})]
+
+    async def launched(self) -> list[str]:
+        instances = (await catalog.read(self.process)).all("instance").items()
+        return sorted(name for name, each in instances if each.get("launchedFor", "").split("-")[0] == self.name)
+
+    async def ended(self, instances: list[str]) -> None:
+        """Waits until nothing is left of instances."""
+
+        async def gone() -> bool:
+            status = await control.ask(self.tree.data_dir, "status")
+            left = [*(await self.read()).servers, *await self.launched(), *(each.name for each in status.processes)]
+            left += map(str, (self.tree.data_dir / "deploy" / "instances").iterdir())
+            return not any(name in each for name in instances for each in left)
+
+        await eventually(gone, f"{instances} have ended", 60)
+        for name in instances:
+            assert not leftovers.processes_of(self.tree.data_dir / "deploy" / "instances" / name)
+
+    async def answers(self, count: int = 20, header: str = "Revision") -> Counter[str]:
+        async with httpx.AsyncClient(trust_env=False, timeout=60) as http:
+            return Counter([(await http.get(self.url)).raise_for_status().headers[header] for _ in range(count)])
+
+    @contextlib.asynccontextmanager
+    async def load(self) -> AsyncIterator[Counter[str]]:
+        """Sends requests on kept and on new connections. Counts the revisions that answer; no request may fail."""
+        seen, done = Counter[str](), asyncio.Event()
+
+        async def ask(connection: str) -> None:
+            async with httpx.AsyncClient(trust_env=False, timeout=60, headers={"Connection": connection}) as http:
+                while not done.is_set():
+                    seen[(await http.get(self.url)).raise_for_status().headers["Revision"]] += 1
+
+        clients = asyncio.gather(ask("keep-alive"), ask("close"))
+        try:
+            yield seen
+        finally:
+            done.set()
+            await clients
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def site(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Site]:
+    folder = tmp_path_factory.mktemp("traffic")
+    files = {f"{event}.sh": f"#!/bin/sh\n{script}\n" for event, script in HOOKS.items()}
+    hooks = {event: [{"location": f"{event}.sh"}] for event in HOOKS}
+    files |= {"server.py": SERVER, "appspec.yml": json.dumps({"version": 0.0, "os": "linux", "hooks": hooks})}
+    (folder / "revision").mkdir()
+    for name, text in files.items():
+        (folder / "revision" / name).write_text(text)
+    tree = Tree(folder / "data", only="deploy")
+    try:
+        await tree.start()
+        async with open_bus("embedded:", data_dir=tree.data_dir) as bus:
+            registry = capability.installed(only=["deploy"]).events_only.registry
+            process = Process(name="test", data_dir=tree.data_dir, registry=registry, bus=bus)
+            try:
+                yield Site(tree, process)
+            finally:
+                await process.resources.close()
+    finally:
+        await tree.stop()
+        left = leftovers.processes_of(folder)
+        for pid in left:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+    assert not [each for each in left.values() if "haproxy" in each]
+
+
+async def test_a_rolling_release_and_a_reload_wait_for_a_long_request_and_fail_none(site: Site) -> None:
+    instances = await site.set_up()
+    address = httpx.URL(site.url)
+    reader, writer = await asyncio.open_connection(address.host, address.port)
+    with contextlib.closing(writer):
+        writer.write(b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\nConnection: close\r\n\r\n")
+
+        async def busy() -> list[str]:
+            return [name for name, each in (await site.read()).servers.items() if each.connections]
+
+        [held] = await eventually(busy, "the long request has arrived")
+        async with site.load():
+            second = await site.release("v2")
+            await site.shows({held: ("MAINT", 100)})
+            for _ in range(2):
+                assert (await site.sixfold("balancer reload NAME"))["servers"][held]["status"] == "MAINT"
+            shown = await client.targets(site.process, await site.reaches(second, "InProgress"))
+            assert shown[held].steps["BlockTraffic"].status == "InProgress"
+            writer.write(b".")
+            assert b"revision: v1" in (await reader.read()).lower()
+            await site.reaches(second, "Succeeded")
+    assert await site.answers() == {"v2": 20}
+    assert sorted(await site.answers(header="Instance")) == instances
+
+
+async def test_a_revision_that_fails_its_health_check_gets_no_request_and_is_rolled_back(site: Site) -> None:
+    instances = await site.set_up(balancer=f"--health-seconds {6 * PATIENCE}")
+    async with site.load() as seen:
+        failed = await site.reaches(await site.release("sick"), "Failed")
+        await site.reaches(failed.rollback_id, "Succeeded")
+    assert "AllowTraffic failed: gets no traffic" in failed.reason
+    assert "found 503" in failed.reason
+    assert set(seen) == {"v1"}
+    await site.shows(dict.fromkeys(instances, ("UP", 100)))
+
+
+async def test_the_wanted_state_outlives_haproxy_its_service_and_the_system(site: Site) -> None:
+    blocked, other = await site.set_up()
+    await balancers.publish(
+        site.process,
+        TrafficChangeRequested(balancer=site.name, instance=other, action="weigh", weight=7),
+        TrafficChangeRequested(balancer=site.name, instance=blocked, action="block"),
+    )
+    wanted = {blocked: ("MAINT", 100), other: ("UP", 7)}
+    await site.shows(wanted)
+    await control.ask(site.tree.data_dir, "stop", ["functions"])
+    for victim in ("haproxy", f"deploy.balancer.{site.name}"):
+        pids = {each.name: each.pid for each in (await control.ask(site.tree.data_dir, "status")).processes}
+        pid = (await site.read()).pid
+        os.kill(pids.get(victim) or pid, signal.SIGKILL)
+        await eventually(lambda: not leftovers.lives(pid), "HAProxy has ended")  # noqa: B023 (used at once)
+        await site.shows(wanted)
+        assert await site.answers(header="Instance") == {other: 20}
+    await site.tree.kill()
+    await site.tree.start()
+    await site.shows(wanted)
+    async with site.load():
+        second = await site.release("v2")
+        await site.shows({blocked: ("UP", 100)} if blocked < other else {})
+        pids = {each.name: each.pid for each in (await control.ask(site.tree.data_dir, "status")).processes}
+        os.kill(pids["functions"] or pid, signal.SIGKILL)
+        await site.reaches(second, "Succeeded")
+    assert await site.answers() == {"v2": 20}
+    await site.sixfold("balancer delete NAME")
+    assert not leftovers.processes_of(site.tree.data_dir / "deploy" / "balancers" / site.name)
+    assert site.name not in [each["name"] for each in await site.sixfold("balancer list")]
+
+
+async def test_an_instance_joins_with_the_revision_and_leaves_without_a_failed_request(site: Site) -> None:
+    instances = await site.set_up()
+    async with site.load() as seen:
+        [new] = set((await site.sixfold("fleet scale NAME --size 3"))["instances"]) - set(instances)
+        await site.shows({new: ("UP", 100)})
+        assert new in await site.answers(60, header="Instance")
+        assert sorted((await site.sixfold("fleet scale NAME --size 2"))["instances"]) == instances
+        await site.ended([new])
+    assert set(seen) == {"v1"}
+    await site.sixfold("fleet delete NAME")
+    await site.ended(instances)
+    assert "did not start and does not end" in await site.sixfold("fleet delete production", code=2)
+
+
+async def test_blue_green_replaces_the_fleet_at_once_or_in_steps_and_a_bad_revision_gets_no_request(site: Site) -> None:
+    blue = await site.set_up()
+    await site.sixfold("group set NAME NAME --blue-green")
+    async with site.load() as seen:
+        assert "had no traffic" in (await site.reaches(await site.release("invalid"), "Failed")).reason
+        await site.ended(sorted(set(await site.launched()) - set(blue)))
+        await site.reaches(await site.release("v2"), "Succeeded")
+        await site.ended(blue)
+    assert set(seen) == {"v1", "v2"}
+    second = await site.members()
+    await site.sixfold("group set NAME NAME --steps 20 --step-seconds 3600")
+    stepping = await site.release("v3")
+    await eventually(lambda: _has(site, 4), "the new instances are registered", 60)
+    green = sorted(set(await site.launched()) - set(second))
+    await site.shows({**dict.fromkeys(second, ("UP", 256)), **dict.fromkeys(green, ("UP", 64))})
+    assert 30 <= (await site.answers(200))["v3"] <= 50
+    async with site.load():
+        await site.sixfold(f"stop {stepping}")
+        await site.reaches((await site.reaches(stepping, "Stopped")).rollback_id, "Succeeded")
+        await site.ended(green)
+        await site.sixfold("group set NAME NAME --steps 10,50 --step-seconds 0.2")
+        await site.reaches(await site.release("v4"), "Succeeded")
+        await site.ended(second)
+    await site.shows(dict.fromkeys(await site.members(), ("UP", 100)))
+    assert await site.answers() == {"v4": 20}
+    copies = [each for each in await site.sixfold("fleet list") if each["copy_of"] == site.name]
+    assert [len(each["name"]) for each in copies] == [len(site.name) + 9]
+
+
+async def _has(site: Site, count: int) -> bool:
+    return len(await site.launched()) == count
+
+
+async def test_the_users_commands_start_a_fleet_that_waits_for_the_switch_and_keeps_a_way_back(
+    site: Site,
+) -> None:
+    home = site.tree.data_dir.parent / "elsewhere"
+    home.mkdir()
+    (home / "start").write_text(
+        f"{sys.executable} -m sixfold_functions.deploy.agent --instance $INSTANCE_ID --gateway $GATEWAY_URL "
+        f"--folder {home}/$INSTANCE_ID --credential $CREDENTIAL_FILE --public-key $PUBLIC_KEY_FILE &\n"
+        f"echo $! > {home}/$INSTANCE_ID.pid\n"
+        "echo starting; echo 127.8.$(($! / 250 % 250)).$(($! % 250 + 1))\n"
+    )
+    (home / "stop").write_text(
+        f"cd {home}; kill -9 $(cat $INSTANCE_ID.pid $INSTANCE_ID/root/pid); echo $INSTANCE_ADDRESS > $INSTANCE_ID.ended\n"
+    )
+    blue = await site.set_up(fleet=f"--start 'sh {home}/start' --stop 'sh {home}/stop'")
+    await site.sixfold("group set NAME NAME --blue-green --manual-switch --keep-old-minutes 60")
+    async with site.load():
+        second = await site.release("v2")
+        await site.reaches(second, "Ready")
+        assert await site.answers() == {"v1": 20}
+        green = sorted(set(await site.launched()) - set(blue))
+        assert (await fleet.copy(site.process, site.name, second, size=2))[1] in (green, green[::-1])
+        await site.sixfold(f"continue {second}")
+        await site.reaches(second, "Baking")
+        assert await site.answers() == {"v2": 20}
+        await site.sixfold(f"stop {second}")
+        await site.reaches((await site.reaches(second, "Stopped")).rollback_id, "Succeeded")
+        assert await site.answers() == {"v1": 20}
+        await site.ended(green)
+    assert await site.members() == blue
+    assert {each.stem: each.read_text()[:6] for each in home.glob("*.ended")} == dict.fromkeys(green, "127.8.")
+
+
+@pytest.mark.parametrize(
+    ("start", "reason"),
+    [
+        ("echo no room >&2; exit 3", "failed with exit code 3: no room"),
+        ("echo done", "printed 'done' last; expected the instance's IP address"),
+        ("echo 127.0.0.9", "did not connect within 1 s"),
+        ("tail -f /dev/null", "did not end within 1 s"),
+    ],
+)
+async def test_a_start_that_fails_says_why_and_leaves_nothing(
+    site: Site, tmp_path: Path, start: str, reason: str
+) -> None:
+    site.name = f"web{next(NUMBERS)}"
+    timeout = 1 if "within" in reason else 60
+    line = f"fleet create NAME --size 1 --timeout {timeout} --start '{start}' --stop ': > {tmp_path}/$INSTANCE_ID'"
+    assert reason in await site.sixfold(line, code=1)
+    assert len(os.listdir(tmp_path)) == 1
+    assert await site.launched() == []
+    assert site.name not in (await catalog.read(site.process)).all("fleet")
