@@ -13,11 +13,11 @@ from sixfold import clock as clocks
 from sixfold import sigv4
 from sixfold.bus.base import BusError
 from sixfold.gateway import Principal
-from sixfold.gateway.aws.service import AwsError, Call
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.sigv4 import SignatureError
 from sixfold_events.types.iam import AccessKeyUsed
+from sixfold_functions.iam.call_log import OPERATOR_SESSION_S
 from sixfold_functions.iam.directory import FRESH_S, open_directory
 from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts import sessions
@@ -72,9 +72,6 @@ class AccessKeyUsage:
         except BusError as error:
             raise SignatureError("ServiceUnavailable", "The use of the access key cannot be recorded", 503) from error
 
-
-OPERATOR_SESSION_S = 900
-"""Duration of a session of the operator. It is short, because each session is created for a single command."""
 
 TOKENS_MAX = 1_000
 """Number of decrypted session tokens in the cache; at most 8 MiB in total. The oldest are removed first."""
@@ -160,24 +157,3 @@ class AccessKeyResolver:
                     sessions.USER, user.name, session
                 )
         return None
-
-
-def caller_of(call: Call, now_s: int) -> sessions.Session:
-    """Returns the session of the caller, with the address and region of this call. Raises AwsError.
-
-    A caller with the bootstrap credential is the operator.
-    """
-    principal = call.principal
-    if principal is not None and isinstance(principal.session, sessions.Session):
-        return principal.session.calling(call.source_ip, call.region, by_tls=call.by_tls)
-    if principal is None or principal.kind != "operator":
-        raise AwsError("AccessDenied", "This credential cannot be used for IAM and STS; sign with an access key")
-    return sessions.Session(
-        access_key_id="",
-        kind=sessions.ROOT,
-        role="",
-        name=principal.name,
-        issued_at_s=now_s,
-        expires_at_s=now_s + OPERATOR_SESSION_S,
-        temporary=False,
-    ).calling(call.source_ip, call.region, by_tls=call.by_tls)

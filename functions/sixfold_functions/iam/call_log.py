@@ -1,4 +1,4 @@
-"""Records calls of IAM and STS in `iam.calls`, the source of the audit trail.
+"""Finds who makes a call of IAM, STS or CodeDeploy, and records the call in `iam.calls`, the source of the audit trail.
 
 Each call is recorded before its response is sent. Anyone who can reach the port can cause rejected calls without a
 credential, and each record is written twice (to `iam.calls` and to the audit trail). Therefore only a few such calls
@@ -18,7 +18,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import BusError
-from sixfold.gateway.aws.service import Call
+from sixfold.gateway.aws.service import AwsError, Call
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events import Event
@@ -29,6 +29,29 @@ from sixfold_functions.iam.sts import sessions
 
 TEXT_CHARS_MAX = 256
 """Maximum length of a text in a record; the same as in the audit trail."""
+OPERATOR_SESSION_S = 900
+"""Duration of a session of the operator. It is short, because each session is created for a single command."""
+
+
+def caller_of(call: Call, now_s: int) -> sessions.Session:
+    """Returns the session of the caller, with the address and region of this call. Raises AwsError.
+
+    A caller with the bootstrap credential is the operator.
+    """
+    principal = call.principal
+    if principal is not None and isinstance(principal.session, sessions.Session):
+        return principal.session.calling(call.source_ip, call.region, by_tls=call.by_tls)
+    if principal is None or principal.kind != "operator":
+        raise AwsError("AccessDenied", "This credential cannot be used for this API; sign with an access key")
+    return sessions.Session(
+        access_key_id="",
+        kind=sessions.ROOT,
+        role="",
+        name=principal.name,
+        issued_at_s=now_s,
+        expires_at_s=now_s + OPERATOR_SESSION_S,
+        temporary=False,
+    ).calling(call.source_ip, call.region, by_tls=call.by_tls)
 
 
 class Recorder:

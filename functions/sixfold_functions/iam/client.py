@@ -19,6 +19,7 @@ from sixfold_functions.iam.admin import disassociate as disassociate_profile
 from sixfold_functions.iam.admin import has_profile, register_issuer
 from sixfold_functions.iam.admin import profiles as instance_profiles
 from sixfold_functions.iam.authorization import arns, permits, principal_context, session_arn
+from sixfold_functions.iam.call_log import Recorder, caller_of
 from sixfold_functions.iam.directory import (
     FRESH_S,
     Directory,
@@ -57,6 +58,7 @@ __all__ = [
     "IamApiError",
     "InvalidEntryError",
     "OpenDirectory",
+    "Recorder",
     "Role",
     "Session",
     "SessionKeys",
@@ -65,6 +67,7 @@ __all__ = [
     "arns",
     "associate_profile",
     "assume_role",
+    "caller_of",
     "check_time",
     "disassociate_profile",
     "explain",
@@ -82,6 +85,7 @@ __all__ = [
     "session_arn",
     "session_for_pipeline",
     "session_of",
+    "trusts_service",
 ]
 
 ANSWER_CHARS_MAX = 65_536
@@ -132,6 +136,16 @@ def session_for_pipeline(directory: Directory, role: str, pipeline: str, now_s: 
     known = directory.roles.get(role)
     wanted = assuming.Wanted(known.arn if known else role_arn(role), "pipeline")
     return assuming.assume(directory, asker, wanted, "", now_s)
+
+
+def trusts_service(directory: Directory, arn: str, service: str, source_arn: str, now_s: float) -> bool:
+    """Returns whether the role `arn` exists, and `service` may assume it for the resource `source_arn`."""
+    asker = assuming.service(service, now_s, by_tls=False, source_arn=source_arn)
+    try:
+        assuming.assume(directory, asker, assuming.Wanted(arn, "service"), "", now_s)
+    except IamApiError:
+        return False
+    return True
 
 
 async def operator_credentials(http: httpx.AsyncClient) -> Credentials:

@@ -21,8 +21,8 @@ from sixfold.supervisor import control
 from sixfold_functions.iam import authorization
 from sixfold_functions.iam.api import groups, instance_profiles, oidc_providers, policies, roles, simulate, users
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
-from sixfold_functions.iam.authentication import caller_of, session_keys
-from sixfold_functions.iam.call_log import Recorder
+from sixfold_functions.iam.authentication import session_keys
+from sixfold_functions.iam.call_log import Recorder, caller_of
 from sixfold_functions.iam.directory import FRESH_S, Directory, open_directory
 from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts import sessions

@@ -23,8 +23,8 @@ from sixfold.publisher import Publisher
 from sixfold_events import Event
 from sixfold_events.types.iam import IamCallRecorded, TokenUsed
 from sixfold_functions.iam import authorization
-from sixfold_functions.iam.authentication import OPERATOR_SESSION_S, caller_of, session_keys
-from sixfold_functions.iam.call_log import Recorder, RejectedCallLog
+from sixfold_functions.iam.authentication import session_keys
+from sixfold_functions.iam.call_log import OPERATOR_SESSION_S, Recorder, RejectedCallLog, caller_of
 from sixfold_functions.iam.directory import ACCOUNT, FRESH_S, Directory, open_directory
 from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts import assume_role, oidc, sessions

@@ -193,7 +193,10 @@ class Aws:
 
     def __init__(self, services: Sequence[Service], recorders: Sequence[Refused]) -> None:
         self._services = {each.name: each for each in services}
-        self._known = service.Services(self._services)
+        self._known = service.Services(
+            [each.name for each in services if not each.addresses],
+            {address: each.name for each in services for address in each.addresses},
+        )
         self._recorders = recorders
 
     async def answer(self, request: Request) -> Response:
@@ -269,7 +272,8 @@ class Aws:
             name, version = asked.operation[:NAME_CHARS_MAX], asked.address.version[:NAME_CHARS_MAX]
             raise AwsError(codec.unknown, f"Could not find operation {name} for version {version}")
         parameters = codec.parameters(operation, asked.content)
-        validation.check(operation.input_shape, parameters, code=codec.invalid)
+        if not service.validates:
+            validation.check(operation.input_shape, parameters, code=codec.invalid)
         return (
             operation,
             handler,

@@ -105,14 +105,16 @@ def address_of(model: ServiceModel) -> Address:
 class Services:
     """Finds the services of a gateway, and their operations, by the address in a request."""
 
-    def __init__(self, names: Iterable[str]) -> None:
-        self._models = {address_of(model): model for model in map(service, names)}
+    def __init__(self, names: Iterable[str], addresses: Mapping[Address, str] | None = None) -> None:
+        """The models of `names` are loaded now, and those of the services in `addresses` at their first call."""
+        self._names = {**{address_of(service(name)): name for name in names}, **(addresses or {})}
         self._operations: dict[tuple[Address, str], OperationModel] = {}
         """Cached operations."""
 
     def find(self, address: Address) -> ServiceModel | None:
         """The service with this address, or None."""
-        return self._models.get(address)
+        name = self._names.get(address)
+        return None if name is None else service(name)
 
     def operation(self, address: Address, name: str) -> OperationModel | None:
         """The operation with this address and name, or None."""
@@ -157,6 +159,10 @@ class Service(NamedTuple):
     """Operations that need no signature, because their calls contain their own proof of identity."""
     presigned: frozenset[str] = frozenset()
     """Operations that can be called by a presigned URL. Others cannot, because proxies and logs may see the URL."""
+    addresses: tuple[Address, ...] = ()
+    """How requests name the service. If given, its model takes no memory until the first call."""
+    validates: bool = False
+    """Whether the handlers check the parameters against the model themselves, because AWS has special error codes."""
 
 
 class UnknownOperation(NamedTuple):

@@ -40,6 +40,12 @@ def check(shape: StructureShape | None, parameters: Mapping[str, Any], *, code: 
         raise AwsError(code, f"{len(found)} validation {noun} detected: {'; '.join(found)}")
 
 
+def violation(shape: Shape, value: Any, name: str) -> str:
+    """The first violation of `shape` by the value of the member `name`; empty if there is none."""
+    fits = _fits(shape)
+    return "" if fits is None or fits(value) else next(_value(shape, value, name), "")
+
+
 Test = Callable[[Any], bool]
 
 

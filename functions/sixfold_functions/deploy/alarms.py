@@ -1,0 +1,171 @@
+"""Alarms, which stop deployments. An alarm is on if its stored state is `ALARM`, or if its Prometheus query has a result.
+
+An alarm is a catalog entry of the kind `alarm`, under its name. The document is CloudWatch's `MetricAlarm`, and may have
+the member `prometheus` with `url` and `query`. Only the operator's commands set that member: a caller of the API must
+not choose the addresses to which this system sends requests.
+
+Source: Prometheus documentation, "HTTP API", instant queries.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, NamedTuple
+from urllib.parse import urlsplit
+
+import msgspec
+
+from sixfold.errors import UsageError, message_of
+from sixfold.process import Process
+from sixfold_functions.deploy import catalog
+
+if TYPE_CHECKING:
+    import httpx
+
+ALARM, OK, UNKNOWN = "ALARM", "OK", "INSUFFICIENT_DATA"
+"""CloudWatch's states of an alarm."""
+ALARMS_MAX = 1000
+NAME_CHARS_MAX = 255
+TEXT_CHARS_MAX = 4096
+"""Maximum length of a URL and of a query."""
+QUERY_S = 5.0
+"""Time limit of one query."""
+ANSWER_BYTES_MAX = 256 * 1024
+_REASON_CHARS_MAX = 300
+_HAS_SERIES = re.compile(rb'"result"\s*:\s*\[\s*\{')
+
+
+class State(NamedTuple):
+    """The state of an alarm now."""
+
+    value: str
+    reason: str
+    failed: bool = False
+    """Whether its query could not be answered."""
+
+
+async def reason_to_stop(process: Process, names: Sequence[str], *, ignore_errors: bool) -> str:
+    """Returns why the alarms `names` stop a deployment; empty if they do not. An unknown alarm is not on.
+
+    An alarm whose query fails stops the deployment too, except with `ignore_errors`.
+    """
+    if not names:
+        return ""
+    known = (await catalog.read(process)).all("alarm")
+    found = [name for name in dict.fromkeys(names) if name in known]
+    states = await asyncio.gather(*(state_of(process, known[name]) for name in found))
+    return "; ".join(
+        f"alarm {name} {'could not be read' if state.failed else 'is on'}: {state.reason[:_REASON_CHARS_MAX]}"
+        for name, state in zip(found, states, strict=True)
+        if state.value == ALARM or (state.failed and not ignore_errors)
+    )
+
+
+async def state_of(process: Process, alarm: catalog.Document) -> State:
+    """Returns the state of an alarm. Asks Prometheus if the alarm has a query and was not set to `ALARM`."""
+    source = alarm.get("prometheus")
+    if source is None or alarm["StateValue"] == ALARM:
+        return State(alarm["StateValue"], alarm["StateReason"])
+    prometheus = await process.resources.get(_open_prometheus)
+    try:
+        found = await prometheus.has_result(source["url"], source["query"])
+    except _QueryError as error:
+        return State(UNKNOWN, f"Prometheus at {source['url']} {error}", failed=True)
+    return State(ALARM if found else OK, f"the query {source['query']} has {'a' if found else 'no'} result")
+
+
+def new_alarm(name: str, now_s: float) -> catalog.Document:
+    """Returns an alarm whose state was never set. Raises UsageError for an invalid name."""
+    if not 0 < len(name) <= NAME_CHARS_MAX or not name.isprintable():
+        raise UsageError(f"the alarm's name is {name[:80]!r}; expected 1 to {NAME_CHARS_MAX} printable characters")
+    return with_state({"AlarmName": name}, UNKNOWN, "Unchecked: Initial alarm creation", now_s)
+
+
+def with_state(alarm: catalog.Document, value: str, reason: str, now_s: float) -> catalog.Document:
+    """Returns the alarm with another stored state."""
+    return {**alarm, "StateValue": value, "StateReason": reason, "StateUpdatedTimestamp": now_s}
+
+
+def with_query(alarm: catalog.Document, url: str, query: str) -> catalog.Document:
+    """Returns the alarm with a Prometheus query. Raises UsageError for an invalid URL or query."""
+    try:
+        parts = urlsplit(url)
+        valid = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0 and url.isprintable()
+    except ValueError:
+        valid = False
+    if not valid or len(url) > TEXT_CHARS_MAX or set(url) & set("@?#"):  # a password must not reach the topic
+        raise UsageError("expected Prometheus's URL without password or parameters, for example http://127.0.0.1:9090")
+    if not query.strip() or len(query) > TEXT_CHARS_MAX:
+        raise UsageError(f"the query has {len(query.strip())} characters; expected 1 to {TEXT_CHARS_MAX} of PromQL")
+    return {**alarm, "prometheus": {"url": url.rstrip("/"), "query": query}}
+
+
+class _QueryError(Exception):
+    """Prometheus gave no usable answer. The message continues a sentence about it."""
+
+
+class _Data(msgspec.Struct, rename="camel"):
+    result_type: str = ""
+    result: list[msgspec.Raw] = []
+
+
+class _Answer(msgspec.Struct):
+    status: str
+    data: _Data = msgspec.field(default_factory=_Data)
+    error: str = ""
+
+
+class _Prometheus:
+    """Sends instant queries."""
+
+    def __init__(self, http: httpx.AsyncClient) -> None:
+        self._http = http
+
+    async def has_result(self, url: str, query: str) -> bool:
+        """Returns whether a query selects any series. Raises _QueryError."""
+        status, body = await self._ask(url, query)
+        if len(body) > ANSWER_BYTES_MAX and status == 200 and _HAS_SERIES.search(body):
+            return True  # an alarm with very many series is on, not unreadable
+        try:
+            answer = msgspec.json.decode(body, type=_Answer)
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            raise _QueryError(f"answered HTTP {status} without the result of a query; check the URL") from None
+        if answer.status != "success":
+            raise _QueryError(f"refused the query: {answer.error[:_REASON_CHARS_MAX]}")
+        if answer.data.result_type not in ("vector", "matrix"):
+            raise _QueryError(f"answered with a {answer.data.result_type[:20]}; expected series, as of `up == 0`")
+        return bool(answer.data.result)
+
+    async def _ask(self, url: str, query: str) -> tuple[int, bytes]:
+        import httpx
+
+        body = b""
+        try:
+            async with (
+                asyncio.timeout(QUERY_S),
+                self._http.stream("GET", f"{url}/api/v1/query", params={"query": query}) as response,
+            ):
+                async for chunk in response.aiter_raw():
+                    body += chunk
+                    if len(body) > ANSWER_BYTES_MAX:
+                        break
+        except TimeoutError:
+            raise _QueryError(f"did not answer within {QUERY_S:g} s") from None
+        except (httpx.HTTPError, httpx.InvalidURL) as error:
+            raise _QueryError(f"cannot be reached: {message_of(error)}") from error
+        return response.status_code, body
+
+    async def close(self) -> None:
+        await self._http.aclose()
+
+
+async def _open_prometheus(_process: Process) -> _Prometheus:
+    import httpx  # most systems have no such alarm, and need not load it
+
+    # No compression, so that the limit on an answer's size holds. No idle connections, which the server may close just
+    # when they are used: that error would stop a deployment.
+    limits = httpx.Limits(max_keepalive_connections=0)
+    headers = {"Accept-Encoding": "identity"}
+    return _Prometheus(httpx.AsyncClient(headers=headers, limits=limits, timeout=QUERY_S, trust_env=False))

@@ -1,0 +1,150 @@
+"""Operations for deployment configurations."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Mapping
+from typing import Any
+
+from sixfold.gateway.aws.service import AwsError
+from sixfold_functions.deploy import plan
+from sixfold_functions.deploy.api.request import Operation, Request, Result, arn_of
+from sixfold_functions.deploy.catalog import Document
+
+CONFIGS_MAX = 200
+WAIT_MINUTES_MAX = 2880
+"""CodeDeploy's limit for the waits of a deployment: two days."""
+DEFAULTS = {
+    "Server": f"{plan.PREFIX}OneAtATime",
+    "Lambda": f"{plan.PREFIX}LambdaAllAtOnce",
+    "ECS": f"{plan.PREFIX}ECSAllAtOnce",
+}
+"""The configuration of a group that names none, by compute platform."""
+
+
+def _routed(platform: str, canaries: tuple[int, ...], lines: Mapping[str, int]) -> dict[str, Document]:
+    """Returns the predefined configurations of a platform that shifts traffic, by name."""
+    found: dict[str, Document] = {"AllAtOnce": {"type": "AllAtOnce"}}
+    for minutes in canaries:
+        canary = {"canaryPercentage": 10, "canaryInterval": minutes}
+        found[f"Canary10Percent{minutes}Minutes"] = {"type": "TimeBasedCanary", "timeBasedCanary": canary}
+    for name, minutes in lines.items():
+        linear = {"linearPercentage": 10, "linearInterval": minutes}
+        found[f"Linear10PercentEvery{name}"] = {"type": "TimeBasedLinear", "timeBasedLinear": linear}
+    return {
+        f"{plan.PREFIX}{platform}{name}": {"computePlatform": platform, "trafficRoutingConfig": routing}
+        for name, routing in found.items()
+    }
+
+
+_PREDEFINED: Mapping[str, Mapping[str, Any]] = {
+    **{name: {**config, "computePlatform": "Server"} for name, config in plan.BUILT_IN.items()},
+    **_routed("Lambda", (5, 10, 15, 30), {"1Minute": 1, "2Minutes": 2, "3Minutes": 3, "10Minutes": 10}),
+    **_routed("ECS", (5, 15), {"1Minutes": 1, "3Minutes": 3}),
+}
+
+
+def _find(request: Request, name: str) -> Document:
+    if name in _PREDEFINED:
+        config_id = str(uuid.uuid5(uuid.NAMESPACE_URL, name))
+        return {**_PREDEFINED[name], "deploymentConfigName": name, "deploymentConfigId": config_id}
+    if name not in request.known.all("config"):
+        raise AwsError("DeploymentConfigDoesNotExistException", f"No deployment configuration found for name: {name}")
+    return request.known.all("config")[name]
+
+
+def check_use(request: Request, name: str, platform: str) -> None:
+    """Raises AwsError unless the configuration exists and is for this compute platform."""
+    found = _find(request, name).get("computePlatform", "Server")
+    if found != platform:
+        message = f"The deployment configuration {name} is for the compute platform {found}; expected {platform}"
+        raise AwsError("InvalidComputePlatformException", message)
+
+
+async def _allowed_name(request: Request) -> str:
+    name: str = request.given["deploymentConfigName"]
+    await request.allow(arn_of("deploymentconfig", name))
+    return name
+
+
+async def _create(request: Request) -> Result:
+    name, stored = await _allowed_name(request), request.known.all("config")
+    if name.startswith(plan.PREFIX):
+        message = f"The prefix {plan.PREFIX} is reserved for predefined configuration names"
+        raise AwsError("InvalidDeploymentConfigNameException", message)
+    new = {"computePlatform": "Server", **request.given}
+    if new["computePlatform"] == "Server":
+        _check_for_servers(new)
+    else:
+        _check_routing(new)
+    if name in stored:
+        raise AwsError("DeploymentConfigAlreadyExistsException", f"{name} already exists.")
+    if len(stored) >= CONFIGS_MAX:
+        raise AwsError("DeploymentConfigLimitExceededException", f"There are {CONFIGS_MAX} configurations; delete one")
+    new |= {"deploymentConfigId": str(uuid.uuid4()), "createTime": request.now_s}
+    await request.commit(("config", name, new))
+    return new
+
+
+def _check_for_servers(config: Document) -> None:
+    if "trafficRoutingConfig" in config:
+        message = "Traffic routing configuration should be null for Server deployment configuration"
+        raise AwsError("InvalidTrafficRoutingConfigurationException", message)
+    _check_healthy(config.get("minimumHealthyHosts", {}), "InvalidMinimumHealthyHostValueException")
+    zonal, code = config.get("zonalConfig", {}), "InvalidZonalDeploymentConfigurationException"
+    if "minimumHealthyHostsPerZone" in zonal:
+        _check_healthy(zonal["minimumHealthyHostsPerZone"], code)
+    for member in ("firstZoneMonitorDurationInSeconds", "monitorDurationInSeconds"):
+        if not 0 <= zonal.get(member, 0) <= 60 * WAIT_MINUTES_MAX:
+            raise AwsError(code, f"{member} is {zonal[member]}; expected 0 to {60 * WAIT_MINUTES_MAX}")
+
+
+def _check_healthy(hosts: Document, code: str) -> None:
+    kind, value = hosts.get("type"), hosts.get("value", 0)
+    if kind is None:
+        raise AwsError(code, "The minimum healthy hosts need a type: HOST_COUNT or FLEET_PERCENT")
+    if value < 0 or (kind == "FLEET_PERCENT" and value >= 100):
+        limit = " and less than 100" if kind == "FLEET_PERCENT" else ""
+        raise AwsError(code, f"The value for the minimum healthy hosts with type of {kind} should be positive{limit}")
+
+
+def _check_routing(config: Document) -> None:
+    platform, routing = config["computePlatform"], config.get("trafficRoutingConfig", {})
+    if "minimumHealthyHosts" in config:
+        raise AwsError("InvalidMinimumHealthyHostValueException", f"A {platform} configuration has no healthy hosts")
+    if "zonalConfig" in config:
+        raise AwsError("InvalidZonalDeploymentConfigurationException", f"A {platform} configuration has no zones")
+    details = {"TimeBasedCanary": {"timeBasedCanary"}, "TimeBasedLinear": {"timeBasedLinear"}}
+    if routing.keys() != {"type", *details.get(routing.get("type"), ())}:
+        message = f"A {platform} configuration needs a trafficRoutingConfig with a type and the settings of that type"
+        raise AwsError("InvalidTrafficRoutingConfigurationException", message)
+
+
+async def _get(request: Request) -> Result:
+    return {"deploymentConfigInfo": _find(request, await _allowed_name(request))}
+
+
+async def _list(request: Request) -> Result:
+    await request.allow(arn_of("deploymentconfig", "*"))
+    return request.page_of_names("deploymentConfigsList", (*_PREDEFINED, *request.known.all("config")))
+
+
+async def _delete(request: Request) -> Result:
+    name = await _allowed_name(request)
+    if name in _PREDEFINED:
+        raise AwsError("InvalidOperationException", "Can not delete a predefined deployment configuration")
+    if name not in request.known.all("config"):
+        await request.commit()
+    elif any(each["deploymentConfigName"] == name for each in request.known.all("group").values()):
+        raise AwsError("DeploymentConfigInUseException", f"A deployment group still uses the configuration {name}")
+    else:
+        await request.commit(("config", name, None))
+    return {}
+
+
+OPERATIONS: Mapping[str, Operation] = {
+    "CreateDeploymentConfig": _create,
+    "GetDeploymentConfig": _get,
+    "ListDeploymentConfigs": _list,
+    "DeleteDeploymentConfig": _delete,
+}

@@ -1,0 +1,312 @@
+"""Operations for deployment groups, and the rules for their settings."""
+
+from __future__ import annotations
+
+import contextlib
+import uuid
+from collections.abc import AsyncIterator, Mapping, Sequence
+
+from sixfold.gateway.aws.service import AwsError
+from sixfold_events.types.deploy import DeploymentChanged
+from sixfold_functions.deploy import catalog, client, model
+from sixfold_functions.deploy.api import configs, revisions, tags
+from sixfold_functions.deploy.api.request import (
+    SHOWN_CHARS_MAX,
+    SOURCE,
+    Operation,
+    Request,
+    Result,
+    arn_of,
+    at_most,
+    unsupported,
+)
+from sixfold_functions.deploy.catalog import Document
+from sixfold_functions.iam import client as iam
+
+GROUPS_MAX = 1000
+"""Number of groups in an application."""
+FLEETS_MAX = 10
+ALARMS_MAX = 50
+BALANCER_CHARS_MAX = 32
+SERVICE = "codedeploy.amazonaws.com"
+IN_PLACE = {"deploymentType": "IN_PLACE", "deploymentOption": "WITHOUT_TRAFFIC_CONTROL"}
+_NO_SETTINGS = ("applicationName", "currentDeploymentGroupName", "newDeploymentGroupName", "tags")
+_TAG_MEMBERS = (
+    ("ec2TagFilters", "ec2TagSet", "Ec2", "EC2", "InvalidEC2TagException"),
+    ("onPremisesInstanceTagFilters", "onPremisesTagSet", "OnPremises", "OnPremises", "InvalidTagException"),
+)
+"""The list and the set that exclude each other, their names in a message and in an error code, and the code for a filter."""
+_DEFAULTS: Result = {
+    "ec2TagFilters": [],
+    "onPremisesInstanceTagFilters": [],
+    "autoScalingGroups": [],
+    "triggerConfigurations": [],
+    "deploymentStyle": IN_PLACE,
+    "outdatedInstancesStrategy": "UPDATE",
+    "terminationHookEnabled": False,
+}
+"""What a group reads back as where it has no setting."""
+
+
+# Operations.
+
+
+async def _create(request: Request) -> Result:
+    application_name, name = request.given["applicationName"], request.given["deploymentGroupName"]
+    taken = await request.allow_group(application_name, name)
+    application, arn = request.application(application_name), arn_of("deploymentgroup", f"{application_name}/{name}")
+    if taken:
+        raise _name_taken(name)
+    if len(request.groups_of(application)) >= GROUPS_MAX:
+        raise AwsError("DeploymentGroupLimitExceededException", f"The application has {GROUPS_MAX} groups; delete one")
+    await _check_role(request, arn)
+    platform = application["computePlatform"]
+    empty = {
+        "applicationId": application["applicationId"],
+        "deploymentGroupId": str(uuid.uuid4()),
+        "computePlatform": platform,
+        "deploymentConfigName": configs.DEFAULTS[platform],
+        "tags": await tags.of_new_resource(request, arn),
+    }
+    group = _with_settings(request, empty)
+    await request.commit(("group", group["deploymentGroupId"], group))
+    return group
+
+
+async def _update(request: Request) -> Result:
+    application, name = request.given["applicationName"], request.given["currentDeploymentGroupName"]
+    await request.allow_group(application, name)
+    group, new = request.group(application, name), request.given.get("newDeploymentGroupName", name)
+    if new != name and await request.allow_group(application, new):
+        raise _name_taken(new)
+    if "serviceRoleArn" in request.given:
+        await _check_role(request, arn_of("deploymentgroup", f"{application}/{new}"))
+    async with locked(request, [group]):
+        # A blue/green deployment may have given the group other instances during the wait.
+        current = (await catalog.read(request.process)).all("group").get(group["deploymentGroupId"], group)
+        changed = _with_settings(request, {**current, "deploymentGroupName": new})
+        await request.commit(("group", group["deploymentGroupId"], changed))
+    return {"hooksNotCleanedUp": []}
+
+
+def _name_taken(name: str) -> AwsError:
+    message = f"An Deployment Group with the name {name} already exists for this application."
+    return AwsError("DeploymentGroupAlreadyExistsException", message)
+
+
+async def _get(request: Request) -> Result:
+    names = request.given["applicationName"], request.given["deploymentGroupName"]
+    await request.allow_group(*names)
+    return {"deploymentGroupInfo": _info(request, request.group(*names), await client.history(request.process))}
+
+
+async def _get_many(request: Request) -> Result:
+    application = request.given["applicationName"]
+    found = [await request.allow_group(application, name) for name in request.batch("deploymentGroupNames")]
+    request.application(application)
+    history = await client.history(request.process)
+    return {"deploymentGroupsInfo": [_info(request, each, history) for each in found if each], "errorMessage": ""}
+
+
+def _info(request: Request, group: Document, history: client.History) -> Result:
+    deployments = history.newest_first(group["deploymentGroupId"])
+    good = next((each for each in deployments if each.status == model.SUCCEEDED), None)
+    return {
+        **_DEFAULTS,
+        **group,
+        "applicationName": request.given["applicationName"],
+        "targetRevision": revisions.target_of(deployments),
+        "lastSuccessfulDeployment": good and _last(good),
+        "lastAttemptedDeployment": _last(deployments[0]) if deployments else None,
+    }
+
+
+def _last(deployment: DeploymentChanged) -> Result:
+    return {
+        "deploymentId": deployment.deployment_id,
+        "status": deployment.status,
+        "createTime": deployment.created_at_ms / 1000,
+        "endTime": deployment.changed_at_ms / 1000 if deployment.status in model.ENDED else None,
+    }
+
+
+async def _list(request: Request) -> Result:
+    name = request.given["applicationName"]
+    await request.allow_application(name)
+    names = (each["deploymentGroupName"] for each in request.groups_of(request.application(name)))
+    return {"applicationName": name, **request.page_of_names("deploymentGroups", names)}
+
+
+async def _delete(request: Request) -> Result:
+    found = await request.allow_group(request.given["applicationName"], request.given["deploymentGroupName"])
+    await delete(request, [found] if found else [])
+    return {"hooksNotCleanedUp": []}
+
+
+async def delete(request: Request, groups: Sequence[Document], *more: catalog.Change) -> None:
+    """Ends the deployments of groups, deletes the groups, and stores `more`. A rollback runs to its end."""
+    async with locked(request, groups):
+        await request.commit()
+        history = await client.history(request.process)
+        for group in groups:
+            # Newest first, so that no waiting deployment begins when the running one ends.
+            for each in history.newest_first(group["deploymentGroupId"]):
+                if each.status not in model.ENDED and not each.creator.startswith(model.ROLLBACK):
+                    signal = "finish" if each.status == model.BAKING else "stop"
+                    reason = "its deployment group was deleted"
+                    await client.signal(request.process, each, signal, source=SOURCE, reason=reason, rollback=False)
+        await request.commit(*(("group", each["deploymentGroupId"], None) for each in groups), *more)
+
+
+@contextlib.asynccontextmanager
+async def locked(request: Request, groups: Sequence[Document]) -> AsyncIterator[None]:
+    """Keeps new deployments out of groups. A request names its group, and would create it again if the name were gone."""
+    async with contextlib.AsyncExitStack() as held:
+        for each in groups:
+            await held.enter_async_context(request.locks.group(each["deploymentGroupId"]))
+        yield
+
+
+# Settings.
+
+
+async def _check_role(request: Request, group_arn: str) -> None:
+    """Raises AwsError unless the caller may pass the service role, and the role trusts CodeDeploy."""
+    arn = request.given["serviceRoleArn"]
+    if not arn.startswith("arn:"):
+        raise AwsError("InvalidRoleException", f"ARNs must start with 'arn:': {arn[:SHOWN_CHARS_MAX]}")
+    directory = await request.directory()
+    role = directory.roles.get(arn.rpartition("/")[2])
+    own = [{"Key": key, "Value": value} for key, value in role.event.tags.items()] if role else []
+    context = {"iam:PassedToService": (SERVICE,)}
+    await request.allow(arn, action="iam:PassRole", tags=own, context=context)
+    if not iam.trusts_service(directory, arn, SERVICE, group_arn, request.now_s):
+        message = f"AWS CodeDeploy does not have the permissions required to assume the role {arn[:SHOWN_CHARS_MAX]}."
+        raise AwsError("InvalidRoleException", message)
+
+
+def _with_settings(request: Request, before: Document) -> Document:
+    """Returns a group with the settings that the call names; it keeps all others. Raises AwsError."""
+    given = {member: value for member, value in request.given.items() if member not in _NO_SETTINGS}
+    group, platform = {**before, **given}, before["computePlatform"]
+    _check_supported(given, platform)
+    if "deploymentConfigName" in given:
+        configs.check_use(request, given["deploymentConfigName"], platform)
+    _choose_tag_filters(given, group)
+    if "autoScalingGroups" in given:
+        check_fleets(given["autoScalingGroups"], "InvalidAutoScalingGroupException")
+        group["autoScalingGroups"] = [{"name": each} for each in given["autoScalingGroups"]]
+    check_alarms(given.get("alarmConfiguration", {}))
+    check_rollback(given.get("autoRollbackConfiguration", {}))
+    if not group.get("autoRollbackConfiguration", {}).get("events"):
+        group.pop("autoRollbackConfiguration", None)
+    if "deploymentStyle" in given:
+        group["deploymentStyle"] = {**IN_PLACE, **given["deploymentStyle"]}
+    _check_blue_green(given.get("blueGreenDeploymentConfiguration"), platform)
+    _check_traffic(group)
+    return group
+
+
+def _check_supported(given: Document, platform: str) -> None:
+    if given.get("triggerConfigurations"):
+        advice = "write a function that consumes deployment.changed"
+        raise unsupported("triggers to SNS", advice, "InvalidTriggerConfigException")
+    if given.get("terminationHookEnabled"):
+        raise unsupported("deployments to instances that are being ended", "leave terminationHookEnabled false")
+    if given.get("outdatedInstancesStrategy") == "IGNORE":
+        raise unsupported("outdatedInstancesStrategy IGNORE", "an instance that joins always gets the last revision")
+    if given.get("ecsServices") and platform != "ECS":
+        raise AwsError("InvalidECSServiceException", f"A {platform} deployment group has no ecsServices")
+
+
+def _choose_tag_filters(given: Document, group: Document) -> None:
+    """Checks the given tag filters. In `group`, a new list of filters replaces the tag set, and the other way round."""
+    for plain, nested, told, name, code in _TAG_MEMBERS:
+        filters, lists = given.get(plain, []), given.get(nested, {}).get(f"{nested}List", [])
+        if filters and lists:
+            raise AwsError(
+                f"Invalid{name}TagCombinationException",
+                f"The request specified both {told}TagFilters and {told}TagSet, but only one of these data types can be "
+                "used in a single call. Remove one tag specification type, and then try again.",
+            )
+        tags.check_filters(lists or [filters], code)
+        if lists:
+            group.pop(plain, None)
+        elif filters or nested in given:
+            group.pop(nested, None)
+
+
+def check_fleets(names: Sequence[str], code: str) -> None:
+    """Raises AwsError with `code` unless the names of Auto Scaling groups can be those of fleets."""
+    at_most(names, FLEETS_MAX, "Auto Scaling groups", code)
+    for name in names:
+        if not catalog.NAME.fullmatch(name):
+            raise AwsError(code, f"{name[:SHOWN_CHARS_MAX]!r} is no fleet; expected {catalog.NAMES}")
+
+
+def check_alarms(config: Document) -> None:
+    """Raises AwsError for an invalid `AlarmConfiguration`. Its alarms need not exist."""
+    names = [each.get("name") for each in config.get("alarms", ())]
+    at_most(names, ALARMS_MAX, "alarms", "AlarmsLimitExceededException")
+    if not all(names) or (config.get("enabled") and not names):
+        message = "An enabled alarm configuration needs at least one alarm, and each alarm needs a name"
+        raise AwsError("InvalidAlarmConfigException", message)
+
+
+def check_rollback(config: Document) -> None:
+    """Raises AwsError for an invalid `AutoRollbackConfiguration`."""
+    if config.get("enabled") and not config.get("events"):
+        message = "Deployment Groups need to have at least one event specified when auto rollback is enabled"
+        raise AwsError("InvalidAutoRollbackConfigException", message)
+
+
+def _check_blue_green(config: Document | None, platform: str) -> None:
+    code = "InvalidBlueGreenDeploymentConfigurationException"
+    if config is None:
+        return
+    if platform == "Lambda":
+        raise AwsError(code, "For Lambda deployment group, blueGreenDeploymentConfiguration can not be specified")
+    for option, member in (
+        ("deploymentReadyOption", "waitTimeInMinutes"),
+        ("terminateBlueInstancesOnDeploymentSuccess", "terminationWaitTimeInMinutes"),
+    ):
+        minutes = config.get(option, {}).get(member, 0)
+        if not 0 <= minutes <= configs.WAIT_MINUTES_MAX:
+            raise AwsError(code, f"{member} is {minutes}; expected 0 to {configs.WAIT_MINUTES_MAX}")
+
+
+def _check_traffic(group: Document) -> None:
+    style, info = {**IN_PLACE, **group.get("deploymentStyle", {})}, group.get("loadBalancerInfo", {})
+    controlled, code = style["deploymentOption"] == "WITH_TRAFFIC_CONTROL", "InvalidLoadBalancerInfoException"
+    if style["deploymentType"] == "BLUE_GREEN" and not controlled:
+        message = "BLUE_GREEN deployment type not supported with WITHOUT_TRAFFIC_CONTROL option"
+        raise AwsError("InvalidDeploymentStyleException", message)
+    names = [each.get("name", "") for each in info.get("targetGroupInfoList", ())]
+    for name in names:
+        if len(name) > BALANCER_CHARS_MAX:
+            raise AwsError(
+                code,
+                f"The target group name {name[:SHOWN_CHARS_MAX]} specified in targetGroupInfoList exceeds the maximum "
+                f"allowed length of {BALANCER_CHARS_MAX} characters.",
+            )
+    if group["computePlatform"] != "Server":
+        return
+    names += [each.get("name", "") for each in info.get("elbInfoList", ())]
+    if info.get("targetGroupPairInfoList"):
+        raise AwsError("InvalidTargetGroupPairException", "Only ECS deployment groups have pairs of target groups")
+    if controlled and not (names and all(names)):
+        raise AwsError(
+            code, "WITH_TRAFFIC_CONTROL needs the name of a load balancer or target group in loadBalancerInfo"
+        )
+    if controlled and len(names) > 1:
+        raise unsupported("several load balancers in a group", "name one", code)
+
+
+OPERATIONS: Mapping[str, Operation] = {
+    "CreateDeploymentGroup": _create,
+    "UpdateDeploymentGroup": _update,
+    "GetDeploymentGroup": _get,
+    "BatchGetDeploymentGroups": _get_many,
+    "ListDeploymentGroups": _list,
+    "DeleteDeploymentGroup": _delete,
+}
