@@ -57,7 +57,6 @@ async def _hook(data_dir: Path) -> float:
                 environment={"PATH": os.environ["PATH"]},
                 user=None,
                 log=log,
-                started=lambda _: None,
                 sandbox=sandbox,
             ),
         )

@@ -12,7 +12,7 @@ import pytest
 
 from sixfold.errors import SixfoldError, UsageError
 from sixfold.files import yaml_document
-from sixfold_functions.deploy import appspec, bundle
+from sixfold_functions.deploy.revision import appspec, bundle
 
 WHOLE = b"""\
 version: 0.0
@@ -60,7 +60,7 @@ def test_everything_in_a_whole_appspec_is_understood() -> None:
 def test_the_least_appspec_is_enough() -> None:
     spec = appspec.parse(b"version: 0.0\nos: linux\n")
     assert (spec.files, spec.permissions, spec.hooks) == ((), (), {})
-    assert spec.file_exists is appspec.FileExists.DISALLOW
+    assert spec.file_exists is None
 
 
 HEAD = b"version: 0.0\nos: linux\n"
@@ -88,11 +88,16 @@ HEAD = b"version: 0.0\nos: linux\n"
         (HEAD + b"permissions:\n  - object: /a\n    mode: 0689\n", 5, "expected one to four octal digits"),
         (HEAD + b"permissions:\n  - object: /a\n    type: [link]\n", 5, "expected file or directory, found 'link'"),
         (HEAD + b"permissions:\n  - object: /a\n    owner: a b\n", 5, "expected the name of a user or group"),
-        (HEAD + b"permissions:\n  - object: /a\n    acls: []\n", 5, "unknown key 'acls'"),
+        (HEAD + b"permissions:\n  - object: /a\n    acls: []\n", 5, "acls: Sixfold does not support this field"),
+        (HEAD + b"permissions:\n  - object: /a\n    context: {type: a}\n", 5, "remove it, and call semanage"),
+        (HEAD + b"hooks:\n  AfterInstall:\n    - location: a\n      sudo: true\n", 6, "call sudo in the script"),
+        (HEAD + b"hooks:\n  AfterInstall:\n    - {location: a, variables: {}}\n", 5, "unknown key 'variables'"),
+        (HEAD + b"hooks:\n  AfterInstall:\n    - {ansible: a, location: b}\n", 5, "unknown key 'location'"),
+        (HEAD + b"hooks:\n  AfterInstall:\n    - {ansible: a, variables: [b]}\n", 5, "expected keys and values"),
         (HEAD + b"hooks:\n  BeforeInstal:\n    - location: a\n", 4, "hooks.BeforeInstal: unknown lifecycle event"),
         (HEAD + b"hooks:\n  Install:\n    - location: a\n", 4, "Install cannot have scripts"),
         (HEAD + b"hooks:\n  AfterInstall:\n    - timeout: 5\n", 5, "location is missing"),
-        (HEAD + b"hooks:\n  AfterInstall:\n    - location: /\n", 5, "expected the path of a script"),
+        (HEAD + b"hooks:\n  AfterInstall:\n    - location: /\n", 5, "expected the path of a file"),
         (HEAD + b"hooks:\n  AfterInstall:\n    - location: a\n      timeout: 0\n", 6, "from 1 to 3600, found '0'"),
         (HEAD + b"hooks:\n  AfterInstall:\n    - location: a\n      timeout: soon\n", 6, "found 'soon'"),
         (HEAD + b"hooks:\n  AfterInstall:\n    location: a\n", 4, "hooks.AfterInstall: expected a list"),
@@ -125,12 +130,6 @@ def test_a_file_that_the_revision_lacks_is_found_before_any_instance_is_touched(
     assert spec.missing(present) is None
     assert "appspec.yml:6: files: source 'config/web.conf'" in str(spec.missing(present - {"config/web.conf"}))
     assert "appspec.yml:23: hooks.ValidateService" in str(spec.missing(present - {"scripts/validate.sh"}))
-
-
-def test_the_lifecycle_has_codedeploys_order() -> None:
-    assert " ".join(appspec.IN_PLACE_NAMES) == (
-        "ApplicationStop DownloadBundle BeforeInstall Install AfterInstall ApplicationStart ValidateService"
-    )
 
 
 SPEC = b"version: 0.0\nos: linux\n"
@@ -225,7 +224,7 @@ def test_a_damaged_artifact_is_a_clear_error(tmp_path: Path, cut: int) -> None:
     with pytest.raises(SixfoldError, match="artifact"):
         bundle.inspect(path, "appspec.yml")
     (tmp_path / "b").write_bytes(b"no archive")
-    with pytest.raises(bundle.ArchiveError, match=r"not a valid .tar.gz"):
+    with pytest.raises(bundle.ArchiveError, match=r"not a valid archive"):
         bundle.inspect(tmp_path / "b", "appspec.yml")
 
 

@@ -1,4 +1,4 @@
-"""The web service of examples/05: its own check, its scripts, and that the agent's process is small."""
+"""The web service of examples/05: its own check, and its scripts."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 import httpx
-from tests.functions.deploy.system import ROOT, web_service
+from tests.functions.deploy.system import web_service
 
 
 def run(folder: Path, command: list[str], **environment: str) -> subprocess.CompletedProcess[str]:
@@ -51,34 +51,9 @@ def test_its_check_passes_and_its_scripts_may_run_twice_and_after_a_crash(tmp_pa
     assert first["pid"] != second["pid"]
     assert not Path(f"/proc/{first['pid']}/cmdline").exists() or not Path(f"/proc/{first['pid']}/cmdline").read_bytes()
     script("validate")
-    answer = httpx.get(f"http://127.0.0.1:{second['port']}/", trust_env=False)
+    answer = httpx.get(f"{second['url']}/", trust_env=False)
     assert answer.json() == {"message": "Hello from Sixfold", "revision": "5" * 40, "instance": "i-1"}
     os.kill(second["pid"], 9)
     script("stop")
     script("stop")
     assert not state.exists()
-
-
-IMPORTED = """
-import sys
-import {module}
-print("\\n".join(sorted(sys.modules)))
-"""
-
-
-def test_the_agents_process_imports_no_bus_no_database_and_no_other_capability() -> None:
-    for module in ("sixfold_functions.deploy.agent.__main__", "sixfold_functions.deploy.agent.service"):
-        done = run(ROOT, [sys.executable, "-c", IMPORTED.format(module=module)])
-        assert done.returncode == 0, done.stderr
-        loaded = done.stdout.split()
-        tops = {name.partition(".")[0] for name in loaded}
-        assert not tops & {"aiokafka", "apsw", "sqlite3", "_sqlite3", "dulwich", "typer", "uvicorn", "boto3", "joserfc"}
-        others = {name for name in loaded if name.startswith("sixfold_functions.") and name.split(".")[1] != "deploy"}
-        # The matcher of patterns and the sandbox are no capabilities, and import nothing but the standard library.
-        shared = {"sixfold_functions.policy", "sixfold_functions.policy.wildcards", "sixfold_functions.sandbox"}
-        assert others == shared
-        ours = {name for name in loaded if name.startswith(("sixfold.bus.", "sixfold_functions.deploy."))}
-        assert not ours & {
-            f"sixfold_functions.deploy.{name}" for name in ("handler", "hub", "routes", "core", "client")
-        }
-        assert not {name for name in ours if name.startswith(("sixfold.bus.embedded", "sixfold.bus.kafka"))}

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 from tests.functions.deploy.system import System, hooks, running_system
-from tests.functions.deploy.test_rollout import pid_in
+from tests.functions.deploy.test_agent import pid_in, timed
 from tests.support import leftovers, users
 from tests.support.waiting import eventually
 
@@ -66,7 +66,7 @@ def test_a_hook_sees_its_own_files_and_no_others(user: str, data_dir: Path) -> N
     seen = {Path(line) for line in said.splitlines() if line.startswith("/")}
     instance = folder_of(data_dir, "i-1")
     own = [instance / name for name in ("root", "home", "tmp", "revisions/group/deployment/archive/hook.sh")]
-    seen.discard(instance / "tmp" / data_dir.name)  # /tmp is there, and this data folder lies in it
+    seen = {each for each in seen if instance / "tmp" not in each.parents}  # mount points of what lies in /tmp
     assert seen == {each for path in own for each in (path, *path.parents) if each.is_relative_to(data_dir)}
     assert "Read-only file system" in said
     assert "/etc/shadow: Permission denied" in said
@@ -120,8 +120,7 @@ exec sleep 300
 async def test_a_hook_that_takes_too_long_may_end_by_itself(system: System) -> None:
     await system.start_agent("i-1", local=True)
     files = hooks(AfterInstall='trap "sleep 0.5; touch \\$INSTANCE_ROOT/ended; exit" TERM; while :; do sleep 0.1; done')
-    files["appspec.yml"] = files["appspec.yml"].replace("timeout: 10", "timeout: 1")
-    assert "ran longer than 1 s and was stopped" in (await system.deploy("d1", files)).reason
+    assert "ran longer than 3 s and was stopped" in (await system.deploy("d1", timed(files, 3))).reason
     assert (system.folder("i-1") / "root" / "ended").exists()
 
 

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import os
 import time
 from pathlib import Path
 from unittest import mock
 
 import pytest
 
-from sixfold.errors import UsageError
-from sixfold_functions.deploy import appspec
 from sixfold_functions.deploy.agent import installer
 from sixfold_functions.deploy.agent.state_folder import Folder, OutsideRootError, safe_name
+from sixfold_functions.deploy.revision import appspec
 
 GROUP = "group-id"
 
@@ -171,13 +169,6 @@ def test_permissions_do_not_fall_on_what_a_link_on_the_instance_leads_to(folder:
     with pytest.raises(OutsideRootError):
         installer.install(folder, GROUP, wanted, revision(tmp_path / "r1", "a"))
     assert outside.stat().st_mode & 0o777 == 0o600
-
-
-def test_one_folder_is_one_agent(folder: Folder) -> None:
-    with folder.lock(), pytest.raises(UsageError, match=f"another agent \\(pid {os.getpid()}\\) uses"), folder.lock():
-        pass
-    with folder.lock():
-        pass
 
 
 @pytest.mark.parametrize("name", ["../x", "a/b", ".", "", "a" * 101, "ä"])

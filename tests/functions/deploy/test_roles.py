@@ -26,8 +26,8 @@ from tests.functions.kms.system import ShiftedClock, everything
 from tests.support.waiting import eventually
 
 from sixfold.files import credentials as tokens
-from sixfold.files import system_file as running
 from sixfold_events.types.kms import AuditRecordAppended
+from sixfold_functions.deploy import registration
 from sixfold_functions.deploy.agent import credentials_endpoint, hook_script
 from sixfold_functions.deploy.agent.gateway_client import Connection
 from sixfold_functions.deploy.agent.settings import Settings
@@ -97,15 +97,8 @@ def token_in(environment: Mapping[str, str]) -> str:
 
 def settings_of(system: System, instance: str) -> Settings:
     """Those of an instance's agent."""
-    record = system.data_dir / running.GATEWAY_FILE
-    return Settings(
-        instance=instance,
-        group="production",
-        folder=system.folder(instance),
-        credential=tokens.create(system.data_dir, kind="agent", name=instance),
-        public_key=system.data_dir / "unused",
-        gateway=str(record) if record.exists() else system.url,
-    )
+    credential = registration.credential_of(system.data_dir, instance)
+    return Settings(instance, system.url, str(system.folder(instance)), str(credential), public_key="unused")
 
 
 async def test_the_example_opens_its_settings_as_its_page_says(system: System) -> None:
@@ -169,7 +162,7 @@ async def test_an_instance_gets_its_own_roles_credentials_and_none_once_it_is_re
     other = await ask("i-8")
     assert (other.status_code, other.json()["code"]) == (404, "NoSuchEntity")
     assert other.json()["detail"] == "The instance i-8 has no instance profile"
-    await typed(system, "sixfold deploy forget i-7 --group production")
+    await typed(system, "sixfold deploy forget i-7")
     assert (await ask("i-7")).json()["detail"] == "The instance i-7 has no instance profile"
     assert (await audited(system, "AssumeRole", "ec2.amazonaws.com", "NoSuchEntity"))["errorMessage"]
     operator = tokens.token(system.data_dir / tokens.FOLDER / tokens.BOOTSTRAP)
@@ -183,9 +176,8 @@ async def test_credentials_are_renewed_at_half_their_time_and_outlast_a_gateway_
     settings, clock = settings_of(system, "i-9"), ShiftedClock()
     folder = system.data_dir / "tokens-of-i-9"
     folder.mkdir()
-    connection = Connection(settings)
     async with (
-        credentials_endpoint.lending(settings, folder, connection, clock) as endpoint,
+        credentials_endpoint.lending(folder, Connection(settings), clock) as endpoint,
         httpx.AsyncClient(trust_env=False, timeout=30) as http,
     ):
         found = endpoint.environment(None)
@@ -200,14 +192,12 @@ async def test_credentials_are_renewed_at_half_their_time_and_outlast_a_gateway_
         clock.ahead_s = 1900
         second = (await ask()).json()["AccessKeyId"]
         assert second != first
-        await connection.close()
-        settings.credential.unlink()
+        os.unlink(settings.credential)
         clock.ahead_s = 3500
         assert (await ask()).json()["AccessKeyId"] == second
         clock.ahead_s = 3700
         late = await ask()
         assert (late.status_code, late.json()["code"]) == (503, "ServiceUnavailable")
-    await connection.close()
 
 
 @pytest.fixture
@@ -239,11 +229,10 @@ async def test_a_script_of_another_user_reads_its_token_and_further_users_do_not
                 environment={"PATH": os.defpath, **environment},
                 user=user,
                 log=log,
-                started=lambda _: None,
             )
             return log.tail()
 
-    async with credentials_endpoint.lending(settings, agent.tokens, Connection(settings), ShiftedClock()) as endpoint:
+    async with credentials_endpoint.lending(agent.tokens, Connection(settings), ShiftedClock()) as endpoint:
         environment = endpoint.environment(hook_script.identity("read.sh", "nobody")[0])
         assert "[stdout]43" in await run(environment, "nobody")
         with pytest.raises(hook_script.ScriptError):

@@ -14,13 +14,14 @@ from sixfold_functions.deploy import signed_command
 COMMAND = signed_command.Command(
     command_id="d1/i-1",
     instance="i-1",
+    group_id="g1",
     group="production",
     deployment_id="d1",
     application="web",
     revision="abc",
     artifact="0" * 64,
     appspec="appspec.yml",
-    issued_at_ms=1_000,
+    events=("Install",),
     expires_at_ms=61_000,
 )
 
@@ -41,16 +42,15 @@ def test_a_command_with_any_bit_changed_is_refused() -> None:
 
 
 @pytest.mark.parametrize(
-    ("instance", "group", "now_ms", "said"),
+    ("instance", "now_ms", "said"),
     [
-        ("i-2", "production", 2_000, "the command is for instance 'i-1'; this is 'i-2'"),
-        ("i-1", "staging", 2_000, "the command is for group 'production'; this instance is in 'staging'"),
-        ("i-1", "production", 65_000, "the command expired 4 s ago"),
+        ("i-2", 2_000, "the command is for instance 'i-1'; this is 'i-2'"),
+        ("i-1", 65_000, "the command expired 4 s ago"),
     ],
 )
-def test_a_command_for_another_target_or_time_is_refused(instance: str, group: str, now_ms: int, said: str) -> None:
+def test_a_command_for_another_target_or_time_is_refused(instance: str, now_ms: int, said: str) -> None:
     with pytest.raises(signed_command.CommandRefusedError, match=said):
-        signed_command.admit(COMMAND, instance, group, now_ms)
+        signed_command.admit(COMMAND, instance, now_ms)
 
 
 def test_the_signing_key_is_made_once_and_kept_to_its_owner(tmp_path: Path) -> None:

@@ -3,59 +3,54 @@
 from __future__ import annotations
 
 import argparse
-import asyncio
+import json
+import os
 import signal
 import sys
-from pathlib import Path
+import time
 
-import uvloop
-
-from sixfold.errors import SixfoldError
-from sixfold_functions.deploy.agent import agent
+from sixfold_functions.deploy.agent.agent import Agent, StartError
 from sixfold_functions.deploy.agent.settings import Settings
+
+_OPTIONS = {
+    "--instance": "name of this instance",
+    "--gateway": "URL of the gateway, or path of the gateway.json that the system writes",
+    "--folder": "data folder of the agent",
+    "--credential": "file with the agent's token",
+    "--public-key": "file with the system's public key (signing.pub)",
+}
 
 
 def main() -> int:
     """Runs until SIGTERM or SIGINT. Returns the exit code."""
-    parser = argparse.ArgumentParser(prog="python -m sixfold_functions.deploy.agent", description=__doc__)
-    parser.add_argument("--instance", required=True, help="name of this instance")
-    parser.add_argument("--group", required=True, help="deployment group of this instance")
-    parser.add_argument(
-        "--gateway", required=True, help="URL of the gateway, or path of the gateway.json that the system writes"
+    parser = argparse.ArgumentParser(
+        prog="python -m sixfold_functions.deploy.agent",
+        description=__doc__,
+        # Without a width, argparse imports shutil and three compression libraries to find it.
+        formatter_class=lambda prog: argparse.HelpFormatter(prog, width=100),
     )
-    parser.add_argument("--folder", required=True, type=Path, help="data folder of the agent")
-    parser.add_argument("--credential", required=True, type=Path, help="file with the agent's token")
-    parser.add_argument(
-        "--public-key", required=True, type=Path, help="file with the system's public key (signing.pub)"
-    )
-    given = parser.parse_args()
-    settings = Settings(
-        instance=given.instance,
-        group=given.group,
-        folder=given.folder,
-        credential=given.credential,
-        public_key=given.public_key,
-        gateway=given.gateway,
-    )
+    for option, meaning in _OPTIONS.items():
+        parser.add_argument(option, required=True, help=meaning)
+    settings = Settings(**vars(parser.parse_args()))
+    agent = Agent(settings._replace(folder=os.path.abspath(settings.folder)), log=_log, ready=_ready)
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda *_: agent.stop())
     try:
-        uvloop.run(_run(settings))
-    except SixfoldError as error:
+        agent.run()
+    except (StartError, OSError) as error:
         sys.stderr.write(f"error: {error}\n")
         return 1
     return 0
 
 
-async def _run(settings: Settings) -> None:
-    stopping = asyncio.Event()
-    loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stopping.set)
+def _ready() -> None:
+    os.write(sys.stdout.fileno(), b"ready\n")
 
-    def ready() -> None:
-        sys.stdout.write("ready\n")
-        sys.stdout.flush()
 
-    await agent.run(settings, stopping, ready=ready)
+def _log(level: str, event: str, **fields: object) -> None:
+    """Writes a line in the form of the system's logs."""
+    line = {"timestamp": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()), "level": level, "event": event, **fields}
+    os.write(sys.stderr.fileno(), f"{json.dumps(line)}\n".encode())
 
 
 if __name__ == "__main__":

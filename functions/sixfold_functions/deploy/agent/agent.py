@@ -1,217 +1,339 @@
-"""Main loop of the agent: polls for commands, runs them one at a time, and sends the reports.
+"""The agent's main process: polls for commands, has them run one at a time, and sends reports and heartbeats.
 
-After a crash: a command that was not accepted yet is still at the gateway. An accepted command is in `ongoing/`, and
-the restarted agent reports it as failed. A report stays in the outbox until the gateway accepts it.
+It starts a child process for each command; `runner.py` describes what the two say to each other. It acts on a command
+only after a child has verified its signature.
+
+After a crash: a command that was not accepted yet is still at the gateway. An accepted command is in the journal, and
+the restarted agent reports it as failed. A report stays in the journal until the gateway accepts it.
 """
 
 from __future__ import annotations
 
-import asyncio
+import binascii
 import contextlib
-from collections.abc import Callable
+import fcntl
+import json
+import os
+import queue
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import Protocol
 
-import structlog
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
-
-from sixfold import clock as clocks
-from sixfold_functions.deploy import signed_command
-from sixfold_functions.deploy.agent import credentials_endpoint, messages
-from sixfold_functions.deploy.agent.deployment import DeploymentRunner, report_of
-from sixfold_functions.deploy.agent.gateway_client import Connection, RefusedError, UnreachableError
+from sixfold_functions.deploy.agent.gateway_client import Connection, GatewayError, RefusedError, UnreachableError
+from sixfold_functions.deploy.agent.journal import Document, Journal, deployment_of, key_of, report_of
 from sixfold_functions.deploy.agent.settings import Settings
-from sixfold_functions.deploy.agent.state_folder import FORGET_AFTER_MS, Folder, Journal, RunningCommand, end_script
-from sixfold_functions.deploy.signed_command import Command, CommandRefusedError, admit, verify
 
-log = structlog.get_logger()
+WAIT_S = 25.0
+REPORTS_MAX = 32
+"""The gateway's limits for a long poll and for the reports in one request; see `messages.py`."""
+BACKOFF_S, BACKOFF_S_MAX = 0.2, 10.0
+"""First and longest wait before a request is repeated. CodeDeploy's agent waits up to 90 s."""
+END_S = 7.0
+"""How long an agent that stops waits for its running command: a little longer than a script has after SIGTERM."""
+_RUNNER = "sixfold_functions.deploy.agent.runner"
+_RESTART = "agent restart: the agent ended during this lifecycle event"
 
 
-async def run(
-    settings: Settings, stopping: asyncio.Event, *, ready: Callable[[], None], clock: clocks.Clock | None = None
-) -> None:
-    """Runs the agent of `settings.instance` until `stopping` is set.
+class StartError(Exception):
+    """The agent cannot start. The message says what to do."""
 
-    Calls `ready` after the first successful poll. Raises UsageError if another agent uses the folder.
-    """
-    folder = Folder(settings.folder)
-    folder.make()
-    with folder.lock():
-        agent = _Agent(
-            settings, folder, signed_command.public_key(settings.public_key), ready, clock or clocks.SystemClock()
+
+class Log(Protocol):
+    """Writes a structured log event. `level` is `info`, `warning` or `error`."""
+
+    def __call__(self, level: str, event: str, **fields: object) -> None: ...
+
+
+def backoff_s(failures: int) -> float:
+    """Returns the wait after a number of failures in a row. It varies, so that many agents do not retry at once."""
+    longest_s = min(BACKOFF_S * 2.0 ** min(failures, 16), BACKOFF_S_MAX)
+    return longest_s * (256 + os.urandom(1)[0]) / 512
+
+
+def _now_ms() -> int:
+    return int(time.time() * 1000)  # noqa: TID251 (sixfold.clock would import the framework)
+
+
+def _monotonic_s() -> float:
+    return time.monotonic()  # noqa: TID251 (as above)
+
+
+class _Child:
+    """A process that checks one command, and runs it when it is told to."""
+
+    def __init__(self, request: Document) -> None:
+        self._process = subprocess.Popen(
+            [sys.executable, "-P", "-m", _RUNNER],
+            bufsize=0,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            start_new_session=True,  # Ctrl-C must reach only the agent, which ends the command in order
         )
-        try:
-            await agent.run(stopping)
-        finally:
-            await agent.connection.close()
+        self.tell(request)
+
+    def tell(self, message: object) -> None:
+        """Sends a message, unless the process has ended."""
+        assert self._process.stdin is not None
+        with contextlib.suppress(BrokenPipeError):
+            self._process.stdin.write(f"{json.dumps(message)}\n".encode())
+
+    def listen(self) -> list[Document]:
+        """Waits for messages and returns all that have arrived; none if the process has ended."""
+        assert self._process.stdout is not None
+        data = b""
+        while not data.endswith(b"\n") and (more := self._process.stdout.read(1 << 16)):
+            data += more
+        return [json.loads(line) for line in data.split(b"\n")[:-1]]
+
+    def close(self) -> int:
+        """Ends the process by closing its input. Returns its exit code."""
+        with self._process:
+            pass
+        return self._process.returncode
 
 
-class _Agent:
-    def __init__(
-        self,
-        settings: Settings,
-        folder: Folder,
-        public_key: Ed25519PublicKey,
-        ready: Callable[[], None],
-        clock: clocks.Clock,
-    ) -> None:
+class Agent:
+    """The agent of one instance."""
+
+    def __init__(self, settings: Settings, *, log: Log, ready: Callable[[], None]) -> None:
+        """`ready` is called after the first successful poll, from another thread."""
         self._settings = settings
-        self._folder = folder
-        self._public_key = public_key
+        self._log = log
         self._ready = ready
-        self._clock = clock
-        self._journal = Journal(folder)
-        self._todo: asyncio.Queue[tuple[Command, bool]] = asyncio.Queue()
-        """Accepted commands, each with whether the instance had a role when the command arrived."""
-        self._running: DeploymentRunner | None = None
-        self._stopped = set[str]()
-        """Deployments that were stopped before they began."""
-        self.connection = Connection(settings)
+        self._connection = Connection(settings)
+        self._ended: queue.SimpleQueue[Exception | None] = queue.SimpleQueue()
+        self._changed = threading.Condition()
+        """Protects the journal and the following members, and wakes the threads when one changes."""
+        self._stopping = False
+        self._waiting: dict[str, Document] = {}
+        """For each accepted command that has not begun, the request for its child process."""
+        self._running: tuple[Document, _Child] | None = None
+        self._heartbeats: dict[str, float] = {}
+        """When the next heartbeat of each accepted command is due."""
 
-    async def run(self, stopping: asyncio.Event) -> None:
-        self._recover()
-        tasks = [asyncio.create_task(each) for each in (self._poll(), self._work(), self._deliver(), stopping.wait())]
+    def stop(self) -> None:
+        """Makes `run` return. May be called from any thread and from a signal handler."""
+        self._ended.put(None)
+
+    def run(self) -> None:
+        """Runs until `stop`. Raises StartError, and OSError if the journal cannot be written."""
+        self._check_public_key()
+        with self._lock_folder():
+            self._recover()
+            threads = [
+                threading.Thread(target=self._guard, args=(each,), daemon=True)
+                for each in (self._work, self._deliver, self._poll)
+            ]
+            for thread in threads:
+                thread.start()
+            error = self._ended.get()
+            with self._changed:
+                self._stopping = True
+                self._changed.notify_all()
+                if self._running:
+                    self._running[1].tell({"stop": _RESTART})
+            threads[0].join(END_S)
+            if error:
+                raise error
+
+    def _guard(self, work: Callable[[], None]) -> None:
         try:
-            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
-        for task in done:
-            task.result()
+            work()
+        except Exception as error:
+            self._ended.put(error)
+
+    def _check_public_key(self) -> None:
+        path, found = self._settings.public_key, b""
+        with contextlib.suppress(OSError), open(path, "rb") as file:
+            found = file.read(4096)
+        if b"-----BEGIN PUBLIC KEY-----" not in found:
+            raise StartError(f"found no public key in {path}; copy signing.pub from the system")
+
+    @contextlib.contextmanager
+    def _lock_folder(self) -> Iterator[None]:
+        folder = self._settings.folder
+        # Scripts of other users (`runas`) must be able to reach the instance's root.
+        os.makedirs(folder, mode=0o711 if os.geteuid() == 0 else 0o700, exist_ok=True)
+        with open(os.open(os.path.join(folder, "agent.lock"), os.O_RDWR | os.O_CREAT, 0o600), "r+") as file:
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                raise StartError(
+                    f"another agent (pid {file.read(20).strip()}) uses {folder}; use a different folder for each instance"
+                ) from None
+            file.truncate()
+            file.write(f"{os.getpid()}\n")
+            file.flush()
+            yield
 
     def _recover(self) -> None:
-        """Reports the commands that the previous run of this agent did not finish as failed."""
-        credentials_endpoint.forget(self._folder.tokens)
-        now_ms = clocks.now_ms(self._clock)
-        for ongoing in self._journal.unfinished_command():
-            killed = end_script(ongoing)
-            if now_ms - ongoing.begun_at_ms < FORGET_AFTER_MS:
-                self._journal.post(
-                    report_of(
-                        ongoing.command,
-                        ongoing.lifecycle_event,
-                        "Failed",
-                        message="agent restart: the agent restarted during this lifecycle event",
-                        started_at_ms=ongoing.begun_at_ms,
-                        ended_at_ms=now_ms,
-                    )
-                )
-            self._journal.take_on(ongoing.command, now_ms)
-            self._journal.end_ongoing(ongoing.command)
-            log.warning(
-                "reported an interrupted deployment as failed",
-                action="deploy.agent.recovered",
-                deployment=ongoing.command.deployment_id,
-                lifecycle_event=ongoing.lifecycle_event,
-                script_killed=killed,
-            )
-
-    async def _poll(self) -> None:
-        """Polls for commands until cancelled. Polling continues during a deployment and serves as a heartbeat."""
-        after, failures, answered = -1, 0, False
-        while True:
-            try:
-                # The first poll returns at once; the gateway then registers the instance in its group.
-                answer = await self.connection.commands(after, messages.WAIT_S_MAX if answered else 0)
-            except (UnreachableError, RefusedError) as error:
-                failures += 1
-                await self._back_off("cannot poll for commands", error, failures)
-                continue
-            failures = 0
-            if not answered:
-                answered = True
-                self._ready()
-            for envelope in answer.commands:
-                after = max(after, envelope.position)
-                self._receive(envelope, answer.role)
-
-    def _receive(self, envelope: messages.Envelope, role: bool) -> None:
+        """Reads the journal, and reports the commands that the previous run of this agent did not finish as failed."""
         try:
-            command = verify(envelope.payload, envelope.signature, self._public_key)
-            if self._journal.took_on(command):
-                return  # repeated command
-            admit(command, self._settings.instance, self._settings.group, clocks.now_ms(self._clock))
-        except CommandRefusedError as error:
-            log.error("rejected a command", action="deploy.agent.refused", reason=str(error))
-            return
-        now_ms = clocks.now_ms(self._clock)
-        if command.stops:
-            self._journal.take_on(command, now_ms)
-            self._stop(command.deployment_id)
-            return
-        self._journal.set_ongoing(
-            RunningCommand(command=command, begun_at_ms=now_ms, lifecycle_event="ApplicationStop")
-        )
-        self._journal.take_on(command, now_ms)
-        self._todo.put_nowait((command, role))
+            self._journal = Journal(self._settings.folder)
+        except (TypeError, ValueError) as error:
+            raise StartError(
+                f"the journal in {self._settings.folder} is damaged ({error}); delete journal.json and handled.json"
+            ) from error
+        for key in list(self._journal.commands):
+            self._fail(key, _RESTART)
 
-    def _stop(self, deployment_id: str) -> None:
-        log.info("deployment was stopped", action="deploy.agent.stopped", deployment=deployment_id)
-        if self._running is not None and self._running.deployment_id == deployment_id:
-            self._running.stop()
-        else:
-            self._stopped.add(deployment_id)
+    def _fail(self, key: str, message: str) -> None:
+        """Reports a command as failed, unless it has ended."""
+        if command := self._journal.commands.get(key):
+            step = {"lifecycle_event": command["lifecycle_event"], "error_code": "UnknownError", "message": message}
+            self._journal.post([report_of(command, "Failed", **step, ended_at_ms=_now_ms())])
+            self._log("warning", "a command failed", action="deploy.agent.interrupted", command=key, reason=message)
 
-    async def _work(self) -> None:
-        while True:
-            command, role = await self._todo.get()
-            if command.deployment_id in self._stopped:
-                self._journal.end_ongoing(command)
-                continue
-            log.info("deploying", action="deploy.agent.began", deployment=command.deployment_id)
-            succeeded = await self._carry_out(command, role)
-            self._journal.end_ongoing(command)
-            log.info("deployed", action="deploy.agent.ended", deployment=command.deployment_id, succeeded=succeeded)
+    # The thread that polls.
 
-    async def _carry_out(self, command: Command, role: bool) -> bool:
-        """Runs a deployment. Returns whether it succeeded.
-
-        If the instance has a role, the deployment's scripts get credentials for it.
-        """
-        async with contextlib.AsyncExitStack() as lent:
-            endpoint = None
-            if role:
-                lending = credentials_endpoint.lending(
-                    self._settings, self._folder.tokens, self.connection, self._clock
-                )
-                endpoint = await lent.enter_async_context(lending)
-            rollout = DeploymentRunner(
-                command,
-                folder=self._folder,
-                journal=self._journal,
-                connection=self.connection,
-                clock=self._clock,
-                endpoint=endpoint,
-                data_dir=self._settings.data_dir,
-            )
-            self._running = rollout
+    def _poll(self) -> None:
+        after, failures, wait_s = -1, 0, 0.0
+        while not self._stopping:
             try:
-                return await rollout.run()
-            finally:
-                self._running = None
+                envelopes, role = self._connection.commands(after, wait_s)
+                if not wait_s:  # the first poll returns at once, and the gateway has then enrolled the instance
+                    wait_s = WAIT_S
+                    self._ready()
+                for envelope in envelopes:
+                    self._receive(envelope, role)
+            except (GatewayError, ChildProcessError) as error:
+                failures += 1
+                self._back_off("cannot receive commands", error, failures)
+            else:
+                after, failures = max([after, *(each["position"] for each in envelopes)]), 0
 
-    async def _deliver(self) -> None:
+    def _receive(self, envelope: Document, role: bool) -> None:
+        """Has a command checked, and accepts it if it is valid. Raises ChildProcessError if the check gave no result."""
+        command = _claimed(envelope)
+        with self._changed:
+            if command and self._journal.has_handled(command):
+                return
+        request = {"settings": self._settings, "envelope": envelope, "role": role}
+        child = _Child(request)
+        answers = child.listen()
+        if not answers:
+            raise ChildProcessError(f"the process that checks a command ended with code {child.close()}")
+        with self._changed:
+            if refused := answers[0]["refused"]:
+                self._log("error", "rejected a command", action="deploy.agent.refused", reason=refused)
+            elif not self._stopping and self._accept(command, request, child):
+                return
+        child.close()
+
+    def _accept(self, command: Document, request: Document, child: _Child) -> bool:
+        """Acts on a verified command. Returns whether `child` runs it; a command that must wait gets a new one."""
+        self._journal.accept(command, _now_ms())
+        self._changed.notify_all()
+        key = key_of(command)
+        if not command["events"]:
+            self._stop_deployment(deployment_of(command))
+            return False
+        if self._running or self._waiting:
+            self._waiting[key], self._heartbeats[key] = {**request, "accepted": True}, 0.0
+            return False
+        self._heartbeats[key] = _monotonic_s() + command["heartbeat_ms"] / 1000
+        self._begin(command, child)
+        return True
+
+    def _stop_deployment(self, deployment: str) -> None:
+        self._log("info", "deployment was stopped", action="deploy.agent.stopped", deployment=deployment)
+        if self._running and deployment_of(self._running[0]) == deployment:
+            self._running[1].tell({"stop": "the deployment was stopped"})
+        for key in [each for each in self._waiting if deployment_of(self._journal.commands[each]) == deployment]:
+            del self._waiting[key]
+            self._fail(key, "the deployment was stopped")
+
+    def _begin(self, command: Document, child: _Child) -> None:
+        self._log("info", "running a command", action="deploy.agent.began", command=key_of(command))
+        self._running = command, child
+        child.tell({"run": True})
+
+    # The thread that follows the running command.
+
+    def _work(self) -> None:
+        while True:
+            with self._changed:
+                self._changed.wait_for(lambda: self._running or self._waiting or self._stopping)
+                if not self._running:
+                    if self._stopping:
+                        return
+                    key = next(iter(self._waiting))
+                    self._begin(self._journal.commands[key], _Child(self._waiting.pop(key)))
+                assert self._running is not None
+                key, child = key_of(self._running[0]), self._running[1]
+            self._follow(key, child)
+
+    def _follow(self, key: str, child: _Child) -> None:
+        """Stores the reports of the running command until it has ended."""
+        refused = ""
+        while key in self._journal.commands and (messages := child.listen()):
+            refused = messages[-1].get("refused", "")
+            with self._changed:
+                self._journal.post(each for each in messages if "status" in each)
+                self._changed.notify_all()
+        with self._changed:
+            self._running = None
+            code = child.close()
+            self._fail(key, refused or f"the agent's process for this command ended with code {code}")
+            self._changed.notify_all()
+        self._log("info", "a command has ended", action="deploy.agent.ended", command=key)
+
+    # The thread that sends reports.
+
+    def _deliver(self) -> None:
         failures = 0
         while True:
-            self._journal.changed.clear()
-            for path in self._journal.undelivered():
-                while True:
-                    try:
-                        await self.connection.report(await asyncio.to_thread(path.read_bytes))
-                        break
-                    except UnreachableError as error:
-                        failures += 1
-                        await self._back_off("cannot send a report", error, failures)
-                    except RefusedError as error:
-                        log.error(
-                            "the gateway rejected a report", action="deploy.agent.report-refused", reason=str(error)
-                        )
-                        break
-                failures = 0
-                path.unlink()
-            await self._journal.changed.wait()
+            with self._changed:
+                if self._stopping:
+                    return
+                reports = self._journal.outbox[:REPORTS_MAX]
+                heartbeats = self._due_heartbeats(REPORTS_MAX - len(reports))
+                if not reports and not heartbeats:
+                    due_s = min(self._heartbeats.values(), default=None)
+                    self._changed.wait(None if due_s is None else due_s - _monotonic_s())
+                    continue
+            try:
+                self._connection.report([*reports, *heartbeats])
+            except UnreachableError as error:
+                failures += 1
+                self._back_off("cannot send reports", error, failures)
+                with self._changed:
+                    self._heartbeats = dict.fromkeys(self._heartbeats, 0.0)
+                continue
+            except RefusedError as error:
+                self._log(
+                    "error", "the gateway rejected reports", action="deploy.agent.report-refused", reason=str(error)
+                )
+            failures = 0
+            with self._changed:
+                if not self._stopping:
+                    self._journal.delivered(len(reports))
 
-    async def _back_off(self, what: str, error: Exception, failures: int) -> None:
-        wait_s = min(self._settings.backoff_s * 2 ** min(failures - 1, 16), self._settings.backoff_max_s)
+    def _due_heartbeats(self, count_max: int) -> list[Document]:
+        """Returns the heartbeats to send now, and sets the times of the next ones."""
+        commands, now_s = self._journal.commands, _monotonic_s()
+        self._heartbeats = {key: due_s for key, due_s in self._heartbeats.items() if key in commands}
+        first, found = next(iter(commands.values()), {}).get("deployment_id"), []
+        for key in [key for key, due_s in self._heartbeats.items() if due_s <= now_s][:count_max]:
+            command = commands[key]
+            self._heartbeats[key] = now_s + command["heartbeat_ms"] / 1000
+            found.append(report_of(command, "Heartbeat", waits_for="" if first == command["deployment_id"] else first))
+        return found
+
+    def _back_off(self, what: str, error: Exception, failures: int) -> None:
         if failures in (1, 10) or failures % 100 == 0:
-            log.warning(what, action="deploy.agent.waiting", reason=str(error), attempts=failures)
-        await self._clock.sleep(wait_s)
+            self._log("warning", what, action="deploy.agent.waiting", reason=str(error), attempts=failures)
+        time.sleep(backoff_s(failures))
+
+
+def _claimed(envelope: Document) -> Document:
+    """Returns the command in an envelope without verifying it; empty if it is not even in the form of one."""
+    try:
+        command: Document = json.loads(binascii.a2b_base64(envelope["payload"]))
+        key_of(command), deployment_of(command)
+    except (LookupError, TypeError, ValueError, RecursionError):
+        return {}
+    return command

@@ -1,7 +1,7 @@
-"""Serves credentials of the instance's role to the scripts of a deployment, as AWS SDKs expect.
+"""Serves credentials of the instance's role to the scripts of a command, as AWS SDKs expect.
 
-The endpoint listens on loopback and requires the deployment's token, which is in files that only the scripts' users can
-read. Endpoint and token exist only during the deployment. The agent requests credentials from the gateway when a script
+The endpoint listens on loopback and requires the command's token, which is in files that only the scripts' users can
+read. Endpoint and token exist only during the command. The agent requests credentials from the gateway when a script
 first asks for them.
 
 Source: AWS SDKs and Tools Reference Guide, "Container credential provider".
@@ -21,10 +21,8 @@ import h11
 import msgspec
 
 from sixfold import clock as clocks
-from sixfold.gateway.aws.account import REGION
 from sixfold_functions.deploy.agent import messages
-from sixfold_functions.deploy.agent.gateway_client import Connection, RefusedError, UnreachableError
-from sixfold_functions.deploy.agent.settings import Settings
+from sixfold_functions.deploy.agent.gateway_client import REGION, Connection, RefusedError, UnreachableError
 
 REQUEST_S = 10.0
 """Timeout for receiving a request."""
@@ -35,10 +33,9 @@ _PATH = b"/credentials"
 
 
 class Endpoint:
-    """HTTP endpoint with the role's credentials for the scripts of one deployment."""
+    """HTTP endpoint with the role's credentials for the scripts of one command."""
 
-    def __init__(self, settings: Settings, folder: Path, connection: Connection, clock: clocks.Clock) -> None:
-        self._settings = settings
+    def __init__(self, folder: Path, connection: Connection, clock: clocks.Clock) -> None:
         self._folder = folder
         self._connection = connection
         self._clock = clock
@@ -63,7 +60,7 @@ class Endpoint:
         return {
             "AWS_CONTAINER_CREDENTIALS_FULL_URI": f"http://127.0.0.1:{self.port}{_PATH.decode()}",
             "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE": str(path.resolve()),
-            "AWS_ENDPOINT_URL": self._settings.gateway_url(),
+            "AWS_ENDPOINT_URL": self._connection.url(),
             "AWS_REGION": REGION,
             "AWS_DEFAULT_REGION": REGION,
             # AWS SDKs prefer the keys in a user's own files to those of a role, so hide these files.
@@ -131,7 +128,7 @@ class Endpoint:
             now_s = self._clock.now()
             if self._lent is None or now_s >= self._renew_at_s:
                 try:
-                    self._lent = await self._connection.credentials()
+                    self._lent = await asyncio.to_thread(self._request_credentials)
                 except UnreachableError:
                     if self._lent is None or now_s >= self._lent.expiration.timestamp():
                         raise
@@ -139,17 +136,21 @@ class Endpoint:
                     self._renew_at_s = (now_s + self._lent.expiration.timestamp()) / 2
             return self._lent
 
+    def _request_credentials(self) -> messages.InstanceCredentials:
+        try:
+            return msgspec.json.decode(self._connection.credentials(), type=messages.InstanceCredentials)
+        except msgspec.DecodeError as error:
+            raise UnreachableError(f"the gateway sent an invalid response: {error}") from error
+
 
 @contextlib.asynccontextmanager
-async def lending(
-    settings: Settings, folder: Path, connection: Connection, clock: clocks.Clock
-) -> AsyncIterator[Endpoint]:
+async def lending(folder: Path, connection: Connection, clock: clocks.Clock) -> AsyncIterator[Endpoint]:
     """Runs an endpoint during the `with` block.
 
     Token files are created in `folder`; old ones are deleted first.
     """
-    forget(folder)
-    endpoint = Endpoint(settings, folder, connection, clock)
+    _forget(folder)
+    endpoint = Endpoint(folder, connection, clock)
     server = await asyncio.start_server(endpoint.accept, "127.0.0.1", 0, limit=REQUEST_BYTES_MAX)
     endpoint.port = server.sockets[0].getsockname()[1]
     try:
@@ -157,10 +158,10 @@ async def lending(
     finally:
         server.close()
         await endpoint.close()
-        forget(folder)
+        _forget(folder)
 
 
-def forget(folder: Path) -> None:
+def _forget(folder: Path) -> None:
     """Deletes the token files."""
     for path in folder.iterdir():
         path.unlink()

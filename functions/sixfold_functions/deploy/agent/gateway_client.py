@@ -1,145 +1,185 @@
-"""HTTP client for the gateway. Requests are signed with the agent's credential."""
+"""HTTP client for the gateway. Requests are signed with the agent's credential, so its token is never sent.
+
+`messages.py` defines the bodies. To keep the agent small, this module signs requests and speaks HTTP itself:
+`sixfold.sigv4` would import the framework, and `http.client` takes 2.6 MB. It uses HTTP/1.0, where a response is never
+chunked and ends with its connection. Sources: RFC 1945; AWS IAM User Guide, "Create a signed AWS API request".
+"""
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
-import ssl
-from pathlib import Path
-from typing import TypeVar
+import hmac
+import json
+import re
+import socket
+import time
+import urllib.parse
+from collections.abc import Iterator, Sequence
+from typing import Any, BinaryIO
 
-import httpx
-import msgspec
-
-from sixfold.errors import SixfoldError, UsageError
-from sixfold.files import credentials, gateway_client
-from sixfold_functions.deploy import bundle
-from sixfold_functions.deploy.agent import messages
 from sixfold_functions.deploy.agent.settings import Settings
 
-_ANSWER_S = 15.0
-"""Timeout of a request, in addition to the wait time of a long poll."""
-_NO_AUTHORITIES = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-"""TLS settings without certificate authorities, for a gateway without TLS. Loading all authorities would take 4 MB of
-memory."""
-T = TypeVar("T")
+REGION = "local"
+ANSWER_S = 30.0
+"""Longest wait for the next bytes of a response, in addition to the wait time of a long poll."""
+RESPONSE_BYTES_MAX = 1 << 20
+_SERVICE = "sixfold"
+_CHUNK_BYTES = 1 << 18
+_LINE_BYTES_MAX, _HEADERS_MAX = 8192, 100
 
 
-class UnreachableError(SixfoldError):
+class GatewayError(Exception):
+    """A request to the gateway failed."""
+
+
+class UnreachableError(GatewayError):
     """The gateway does not respond or is temporarily unavailable. A retry may succeed."""
 
 
-class RefusedError(SixfoldError):
+class RefusedError(GatewayError):
     """The gateway rejected the request. A retry does not help."""
 
 
 class Connection:
-    """Connection to the gateway. Every method raises UnreachableError or RefusedError."""
+    """Sends requests to the gateway. Every method blocks, may be called from any thread, and raises GatewayError."""
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
-        self._client: httpx.AsyncClient | None = None
 
-    async def close(self) -> None:
-        if self._client is not None:
-            client, self._client = self._client, None
-            await client.aclose()
-
-    async def commands(self, after: int, wait_s: float) -> messages.Commands:
-        """Returns the commands after offset `after`. Waits up to `wait_s` seconds for one."""
-        response = await self._call(
-            "GET",
-            f"/deploy/agents/{self._settings.instance}/commands",
-            params={"group": self._settings.group, "after": str(after), "wait": f"{wait_s:g}"},
-            timeout=httpx.Timeout(_ANSWER_S, read=wait_s + _ANSWER_S),
-        )
-        return _decoded(response, messages.Commands)
-
-    async def credentials(self) -> messages.InstanceCredentials:
-        """Requests new credentials for the role of this instance."""
-        return _decoded(await self._call("POST", "/identity/instance-credentials"), messages.InstanceCredentials)
-
-    async def report(self, report: bytes) -> None:
-        """Sends a report (a messages.Report as JSON)."""
-        await self._call("POST", f"/deploy/agents/{self._settings.instance}/reports", content=report)
-
-    async def download(self, digest: str, target: Path) -> None:
-        """Downloads the artifact `digest` to `target`. `target` is created only if the SHA-256 digest matches."""
-        partial = target.with_name(f"{target.name}.partial")
-        hasher, size = hashlib.sha256(), 0
+    def url(self) -> str:
+        """Returns the gateway's current URL."""
+        gateway = self._settings.gateway
+        if gateway.startswith(("http://", "https://")):
+            return gateway
         try:
-            client = await self._opened()
-            async with client.stream("GET", f"/deploy/artifacts/{digest}") as response:
-                if response.status_code != 200:
-                    await response.aread()
-                    _check(response)
-                with partial.open("wb") as file:
-                    async for chunk in response.aiter_bytes():
-                        size += len(chunk)
-                        if size > bundle.DOWNLOAD_BYTES_MAX:
-                            raise RefusedError(
-                                f"the artifact is larger than {bundle.DOWNLOAD_BYTES_MAX} bytes; make it smaller"
-                            )
-                        hasher.update(chunk)
-                        file.write(chunk)
-        except (httpx.TransportError, httpx.StreamError) as error:
-            await self.close()
-            raise UnreachableError(f"the download was interrupted: {error or type(error).__name__}") from error
+            with open(gateway, "rb") as file:
+                return str(json.load(file)["url"])
+        except (OSError, LookupError, TypeError, ValueError) as error:
+            raise UnreachableError(
+                f"{gateway} does not contain the gateway's URL ({error}); start the system, or set --gateway to a URL"
+            ) from error
+
+    def commands(self, after: int, wait_s: float) -> tuple[list[dict[str, Any]], bool]:
+        """Returns the envelopes after offset `after`, and whether the instance has a role. Waits up to `wait_s`."""
+        path = f"/deploy/agents/{self._settings.instance}/commands?after={after}&wait={wait_s:g}"
+        with self._request("GET", path, wait_s=wait_s) as response:
+            body = _read(response, RESPONSE_BYTES_MAX)
+        try:
+            answer = json.loads(body)
+            return [
+                {
+                    "position": int(each["position"]),
+                    "payload": str(each["payload"]),
+                    "signature": str(each["signature"]),
+                }
+                for each in answer["commands"]
+            ], bool(answer.get("role"))
+        except (LookupError, TypeError, ValueError, OverflowError, RecursionError) as error:
+            raise UnreachableError(f"the gateway sent an invalid response: {error!r}") from error
+
+    def credentials(self) -> bytes:
+        """Requests new credentials for the role of this instance. Returns `InstanceCredentials` as JSON."""
+        with self._request("POST", "/identity/instance-credentials") as response:
+            return _read(response, RESPONSE_BYTES_MAX)
+
+    def report(self, reports: Sequence[dict[str, Any]]) -> None:
+        """Sends reports, oldest first."""
+        with self._request("POST", f"/deploy/agents/{self._settings.instance}/reports", json.dumps(reports).encode()):
+            pass
+
+    def download(self, digest: str, file: BinaryIO, bytes_max: int) -> None:
+        """Writes the artifact `digest` to `file` and verifies it. Raises OSError if the file cannot be written."""
+        hasher = hashlib.sha256()
+        with self._request("GET", f"/deploy/artifacts/{digest}") as response:
+            while chunk := _read(response, _CHUNK_BYTES):
+                if file.tell() + len(chunk) > bytes_max:
+                    raise RefusedError(f"the artifact is larger than {bytes_max} bytes; make it smaller")
+                hasher.update(chunk)
+                file.write(chunk)
         if hasher.hexdigest() != digest:
             raise UnreachableError(f"the downloaded file has digest {hasher.hexdigest()}; expected {digest}")
-        partial.replace(target)
 
-    async def _call(
-        self,
-        method: str,
-        path: str,
-        *,
-        params: dict[str, str] | None = None,
-        content: bytes | None = None,
-        timeout: httpx.Timeout | None = None,
-    ) -> httpx.Response:
-        client = await self._opened()
-        try:
-            response = await client.request(
-                method, path, params=params, content=content, timeout=timeout or httpx.Timeout(_ANSWER_S)
-            )
-        except httpx.TransportError as error:
-            # The gateway may have restarted at another address, so the next call reads its address again.
-            await self.close()
-            raise UnreachableError(f"the gateway does not respond: {error or type(error).__name__}") from error
-        _check(response)
-        return response
-
-    async def _opened(self) -> httpx.AsyncClient:
-        if self._client is None:
+    @contextlib.contextmanager
+    def _request(self, method: str, target: str, body: bytes = b"", wait_s: float = 0.0) -> Iterator[BinaryIO]:
+        """Yields the body of a successful response."""
+        with contextlib.ExitStack() as stack:
             try:
-                url = self._settings.gateway_url()
-                key = credentials.signing_key(self._settings.credential, kind="agent", name=self._settings.instance)
-            except (UsageError, credentials.CredentialError) as error:
-                raise UnreachableError(str(error)) from error
-            self._client = httpx.AsyncClient(
-                base_url=url,
-                auth=gateway_client.Signature(*key),
-                verify=_NO_AUTHORITIES if url.startswith("http:") else True,
-                timeout=_ANSWER_S,
-                trust_env=False,
-            )
-        return self._client
+                url = urllib.parse.urlsplit(self.url())
+                target = url.path.rstrip("/") + target
+                headers = {**self._signed(method, url.netloc, target, body), "Content-Length": len(body)}
+                head = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
+                connection = stack.enter_context(_connect(url, wait_s + ANSWER_S))
+                connection.sendall(f"{method} {target} HTTP/1.0\r\n{head}\r\n".encode() + body)
+                response = stack.enter_context(connection.makefile("rb"))
+                _read_head(response)
+            except (OSError, ValueError) as error:
+                raise UnreachableError(f"the gateway does not respond: {error}") from error
+            yield response
+
+    def _signed(self, method: str, host: str, target: str, body: bytes) -> dict[str, str]:
+        """Returns the headers of a request, with its signature. The parameters in `target` must be sorted."""
+        stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+        scope = (stamp[:8], REGION, _SERVICE, "aws4_request")
+        path, _, query = target.partition("?")
+        headers = f"host:{host}\nx-amz-date:{stamp}\n\nhost;x-amz-date"
+        request = "\n".join((method, urllib.parse.quote(path), query, headers, _sha256(body)))
+        key = f"AWS4{_sha256(self._token())}".encode()
+        for part in (*scope, "\n".join(("AWS4-HMAC-SHA256", stamp, "/".join(scope), _sha256(request.encode())))):
+            key = hmac.digest(key, part.encode(), "sha256")
+        credential = "/".join((f"agent-{self._settings.instance}", *scope))
+        return {
+            "Host": host,
+            "X-Amz-Date": stamp,
+            "Authorization": f"AWS4-HMAC-SHA256 Credential={credential}, SignedHeaders=host;x-amz-date, "
+            f"Signature={key.hex()}",
+        }
+
+    def _token(self) -> bytes:
+        try:
+            with open(self._settings.credential, "rb") as file:
+                return file.read().strip()
+        except OSError as error:
+            raise UnreachableError(
+                f"no credential at {self._settings.credential} ({error.strerror}); `sixfold deploy register` creates it"
+            ) from error
 
 
-def _decoded(response: httpx.Response, cls: type[T]) -> T:
+def _sha256(data: bytes) -> str:
+    return hashlib.sha256(data).hexdigest()
+
+
+def _connect(url: urllib.parse.SplitResult, timeout_s: float) -> socket.socket:
+    secure = url.scheme == "https"
+    connection = socket.create_connection((url.hostname, url.port or (443 if secure else 80)), timeout_s)
+    if not secure:
+        return connection
+    import ssl
+
+    return ssl.create_default_context().wrap_socket(connection, server_hostname=url.hostname)
+
+
+def _read(response: BinaryIO, bytes_max: int) -> bytes:
     try:
-        return msgspec.json.decode(response.content, type=cls)
-    except msgspec.DecodeError as error:
-        raise UnreachableError(f"the gateway sent an invalid response: {error}") from error
+        return response.read(bytes_max)
+    except OSError as error:
+        raise UnreachableError(f"the gateway's response was interrupted: {error}") from error
 
 
-def _check(response: httpx.Response) -> None:
-    if response.status_code < 300:
+def _read_head(response: BinaryIO) -> None:
+    """Reads a response up to its body. Raises GatewayError unless its status says success."""
+    lines: list[bytes] = []
+    while len(lines) < _HEADERS_MAX and (line := response.readline(_LINE_BYTES_MAX).strip()):
+        lines.append(line.lower())
+    found = re.match(rb"http/1\.[01] ([0-9]{3})", lines[0]) if lines else None
+    if found is None:
+        raise UnreachableError("the gateway does not respond: the connection ended without an HTTP response")
+    status = int(found[1])
+    if 200 <= status < 300:
         return
-    said = f"the gateway responded with {response.status_code}: {response.text[:300]}"
+    said = f"the gateway responded with {status}: {_read(response, 300).decode(errors='replace')}"
     # A rejected signature may be temporary: the credential may not be registered yet, or this machine's clock may be
     # wrong.
-    signature = "x-amzn-errortype" in response.headers
-    if signature or response.status_code in (401, 408, 429) or response.status_code >= 500:
+    if any(line.startswith(b"x-amzn-errortype:") for line in lines) or status in (401, 408, 429) or status >= 500:
         raise UnreachableError(said)
     raise RefusedError(said)

@@ -1,6 +1,6 @@
 """Runs a hook script in its own process group, with a timeout, and logs its output.
 
-Source: aws-codedeploy-agent, hook_executor.rb; the messages of ScriptError correspond to its error codes 1 to 6.
+Source: aws-codedeploy-agent, hook_executor.rb.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import os
 import pwd
 import signal
 import subprocess
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import IO
 
@@ -30,13 +30,20 @@ KILL_AFTER_S = 5.0
 _WAIT_FOR_GO = ("/bin/sh", "-c", 'read -r go && exec "$0" "$@" </dev/null')
 """Waits for a line on standard input, then becomes the script.
 
-This gives the agent time to store the process id first. If the agent dies before that, the input ends and the script
-never starts.
+This gives the agent time to start the watchdog first. If the agent dies before that, the input ends and the script never
+starts.
 """
+_WATCHDOG = ("/bin/sh", "-c", 'read -r ended || kill -s KILL -- "-$0"')
+"""Kills a process group if its standard input ends without a line. So a script ends with the agent, even after `kill -9`."""
 
 
 class ScriptError(SixfoldError):
-    """A script is missing, could not start or failed. The message names the script and the cause."""
+    """A script is missing, could not start or failed. `code` is CodeDeploy's `LifecycleErrorCode`."""
+
+    def __init__(self, code: str, script: str, problem: str) -> None:
+        super().__init__(f"script {script} {problem}")
+        self.code = code
+        self.script = script
 
 
 class Log:
@@ -62,9 +69,10 @@ class Log:
         return self._tail.decode(errors="ignore")
 
     def last_output(self) -> str:
-        """Returns the last line if a script wrote it, otherwise an empty string."""
-        source, _, text = self.tail().rstrip().rpartition("\n")[2].partition("]")
-        return text if source in ("[stdout", "[stderr") else ""
+        """Returns the last line of the tail that is not empty if a script wrote it, otherwise an empty string."""
+        lines = (line.partition("]") for line in reversed(self.tail().splitlines()))
+        source, _, text = next((each for each in lines if each[2].strip() or not each[1]), ("", "", ""))
+        return text.rstrip() if source in ("[stdout", "[stderr") else ""
 
     def mark(self) -> None:
         self._tail = b""
@@ -81,26 +89,26 @@ async def run(
     environment: Mapping[str, str],
     user: str | None,
     log: Log,
-    started: Callable[[int], None],
     sandbox: Sequence[str] = (),
+    program: Sequence[str] = (),
 ) -> None:
     """Runs the script `name` of the revision in `folder`. The folder is its working directory.
 
-    Calls `started` with the process id before the script executes; if the agent dies earlier, the script never runs.
+    `program` is the command that interprets the script; without it, the script is executed.
     `sandbox` is a command prefix from `sandbox.wrapper`. The process is then bubblewrap, which leads the script's
     process group and ends with it.
 
     Raises ScriptError if the script is missing, cannot start, fails, exceeds `timeout_s` or leaves its output open.
     """
     path = folder / name
-    _make_ready(folder, name, log)
+    first_line = _make_ready(folder, name, log, executable=not program)
     uid, gid, groups = identity(name, user)
     pumps = {"stdout": _Pump(log, "stdout"), "stderr": _Pump(log, "stderr")}
     try:
         # Not asyncio's: uvloop does not support process groups and users.
         process = subprocess.Popen(  # noqa: ASYNC220 (a fork, not a wait)
             # Other users cannot traverse the folders above a revision, so their scripts are started by relative path.
-            [*_WAIT_FOR_GO, *sandbox, path if uid is None else f"./{path.relative_to(folder)}"],
+            [*_WAIT_FOR_GO, *sandbox, *program, path if uid is None else f"./{path.relative_to(folder)}"],
             cwd=folder,
             env=dict(environment),
             stdin=subprocess.PIPE,
@@ -114,10 +122,13 @@ async def run(
     except (OSError, ValueError) as error:
         for pump in pumps.values():
             pump.close()
-        raise ScriptError(f"script {name} could not be started: {error}") from error
+        raise ScriptError("ScriptNotExecutable", name, f"could not be started: {error}") from error
     ended = asyncio.ensure_future(asyncio.to_thread(process.wait))
+    watchdog = None
     try:
-        started(process.pid)
+        watchdog = subprocess.Popen(  # noqa: ASYNC220
+            [*_WATCHDOG, str(process.pid)], env={}, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, process_group=0
+        )
         _go(process)
         for pump in pumps.values():
             pump.start()
@@ -128,25 +139,30 @@ async def run(
         await _end(process.pid, ended, sandboxed=bool(sandbox))
         if left_open:
             raise ScriptError(
-                f"script {name} ended, but a process that it started still has its output open after {timeout_s:g} s; "
-                "redirect the output of background processes (>log 2>&1 </dev/null)"
+                "ScriptTimedOut",
+                name,
+                f"ended, but a process that it started still has its output open after {timeout_s:g} s; "
+                "redirect the output of background processes (>log 2>&1 </dev/null)",
             ) from None
-        raise ScriptError(f"script {name} ran longer than {timeout_s:g} s and was stopped") from None
+        raise ScriptError("ScriptTimedOut", name, f"ran longer than {timeout_s:g} s and was stopped") from None
     except (asyncio.CancelledError, OSError):
         await _end(process.pid, ended, sandboxed=bool(sandbox))
         raise
     finally:
+        if watchdog is not None and ended.done():
+            watchdog.communicate(b"ended\n")
         if process.stdin is not None:
             process.stdin.close()
         for pump in pumps.values():
             pump.close()
     if process.returncode:
         how = describe_exit(process.returncode, sandboxed=bool(sandbox))
-        with contextlib.suppress(OSError), path.open("rb") as file:
-            if file.read(256).partition(b"\n")[0].endswith(b"\r"):
-                raise ScriptError(f"script {name} failed: its lines end with CRLF, so no interpreter is found; use LF")
+        if not program and first_line.endswith(b"\r"):
+            raise ScriptError(
+                "ScriptFailed", name, "failed: its lines end with CRLF, so no interpreter is found; use LF"
+            )
         last = log.last_output()
-        raise ScriptError(f"script {name} failed with {how}{last and f': {last}'}")
+        raise ScriptError("ScriptFailed", name, f"failed with {how}{last and f': {last}'}")
 
 
 def sandbox_of(data_dir: Path, folder: Folder, archive: Path, environment: Mapping[str, str]) -> tuple[str, ...]:
@@ -167,16 +183,21 @@ def sandbox_of(data_dir: Path, folder: Folder, archive: Path, environment: Mappi
     )
 
 
-def _make_ready(folder: Path, name: str, log: Log) -> None:
+def _make_ready(folder: Path, name: str, log: Log, *, executable: bool) -> bytes:
+    """Checks that the script is a file of the revision, and makes it executable. Returns its first line."""
     try:
         with pinned(folder / name, folder) as script:
             if not script.is_file():
-                raise ScriptError(f"script {name} is not a file")
-            if not os.access(script, os.X_OK):
+                raise ScriptError("ScriptNotExecutable", name, "is not a file")
+            if executable and not os.access(script, os.X_OK):
                 log.line(f"[agent]{name} was not executable; set the executable bit")
                 script.chmod(script.stat().st_mode | 0o111)
+            with script.open("rb") as file:
+                return file.read(256).partition(b"\n")[0]
     except FileNotFoundError:
-        raise ScriptError(f"script {name} is missing in the revision") from None
+        raise ScriptError("ScriptMissing", name, "is missing in the revision") from None
+    except OSError as error:
+        raise ScriptError("ScriptNotExecutable", name, f"cannot be executed: {error.strerror}") from None
 
 
 def identity(name: str, user: str | None) -> tuple[int | None, int | None, list[int] | None]:
@@ -189,11 +210,13 @@ def identity(name: str, user: str | None) -> tuple[int | None, int | None, list[
     try:
         entry = pwd.getpwnam(user)
     except KeyError:
-        raise ScriptError(f"script {name}: runas is {user!r}, which is not a user on this instance") from None
+        raise ScriptError(
+            "ScriptNotExecutable", name, f"cannot run as {user!r}, which is not a user on this instance"
+        ) from None
     if entry.pw_uid == os.geteuid():
         return None, None, None
     if os.geteuid() != 0:
-        raise ScriptError(f"script {name}: runas {user} is only possible if the agent runs as root")
+        raise ScriptError("ScriptNotExecutable", name, f"can run as {user} only if the agent runs as root")
     return entry.pw_uid, entry.pw_gid, os.getgrouplist(user, entry.pw_gid)
 
 

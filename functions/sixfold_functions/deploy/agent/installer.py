@@ -21,8 +21,9 @@ from pathlib import Path
 import msgspec
 
 from sixfold.errors import SixfoldError
-from sixfold_functions.deploy.agent.state_folder import Folder, pinned, write
-from sixfold_functions.deploy.appspec import AppSpec, FileExists, Permission
+from sixfold.files import private_files
+from sixfold_functions.deploy.agent.state_folder import Folder, pinned
+from sixfold_functions.deploy.revision.appspec import AppSpec, FileExists, Permission
 from sixfold_functions.policy import wildcards
 
 
@@ -127,7 +128,7 @@ class _Builder:
         if _is_folder(place):
             raise InstallError(f"{path} is a folder on the instance, but a file in the revision")
         if place.exists() or place.is_symlink():
-            if self._spec.file_exists is FileExists.DISALLOW:
+            if self._spec.file_exists in (None, FileExists.DISALLOW):
                 raise InstallError(
                     f"{path} exists on the instance and was not installed by the last deployment; remove it, or set "
                     "file_exists_behavior to OVERWRITE or RETAIN in the AppSpec"
@@ -212,8 +213,8 @@ def install(folder: Folder, group_id: str, spec: AppSpec, archive: Path) -> Plan
     """
     undo(folder, group_id)
     plan = make(spec, archive, folder.on_instance)
-    write(folder.plan(group_id), msgspec.json.encode(plan))
-    write(folder.cleanup(group_id), "".join(f"{path}\n" for path in plan.made).encode())
+    private_files.replace(folder.plan(group_id), msgspec.json.encode(plan))
+    private_files.replace(folder.cleanup(group_id), "".join(f"{path}\n" for path in plan.made).encode())
     for instruction in plan.instructions:
         _carry_out(folder, archive, instruction)
     return plan

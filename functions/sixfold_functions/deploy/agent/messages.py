@@ -1,4 +1,4 @@
-"""Messages between agent and gateway, sent as JSON over HTTP. Both sides import this module."""
+"""Messages between agent and gateway, sent as JSON over HTTP."""
 
 from __future__ import annotations
 
@@ -9,12 +9,15 @@ import msgspec
 
 WAIT_S_MAX = 25.0
 """Maximum duration of a long poll; short enough that proxies and NATs do not drop the idle connection."""
-BODY_BYTES_MAX = 64 * 1024
-"""Maximum size of a report."""
+REPORTS_MAX = 32
+"""Maximum number of reports in one request."""
+BODY_BYTES_MAX = 1 << 20
+"""Maximum size of such a request."""
 LOG_TAIL_BYTES_MAX = 2048
 """Maximum size of the script output in a report; the same as in CodeDeploy's agent."""
 
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=200)]
+Text = Annotated[str, msgspec.Meta(max_length=200)]
 Moment = Annotated[int, msgspec.Meta(ge=0, le=1 << 53)]
 
 
@@ -27,7 +30,7 @@ class Envelope(msgspec.Struct, frozen=True):
 
 
 class Commands(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Response to `GET /deploy/agents/{instance}/commands?group=G&after=N&wait=SECONDS`."""
+    """Response to `GET /deploy/agents/{instance}/commands?after=N&wait=SECONDS`."""
 
     commands: list[Envelope]
     role: bool = False
@@ -47,20 +50,25 @@ class InstanceCredentials(msgspec.Struct, frozen=True, kw_only=True, rename="pas
     role_arn: str
 
     def __repr__(self) -> str:
-        return f"Lent({self.access_key_id}, expiration={self.expiration})"
+        return f"InstanceCredentials({self.access_key_id}, expiration={self.expiration})"
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Body of `POST /deploy/agents/{instance}/reports`; becomes a DeploymentStepReported event.
+    """A report on a command. The body of `POST /deploy/agents/{instance}/reports` is a list of them, oldest first.
 
-    It does not name the instance, which is known from the credential.
+    It does not name the instance, which is known from the credential. See `DeploymentStepReported` and `Step`.
     """
 
+    group_id: Name
     deployment_id: Name
-    lifecycle_event: Name
-    status: Literal["InProgress", "Succeeded", "Failed", "Skipped"]
+    command_id: Annotated[str, msgspec.Meta(max_length=400)]
+    status: Literal["InProgress", "Succeeded", "Failed", "Skipped", "Heartbeat"]
+    lifecycle_event: Text = ""
     message: Annotated[str, msgspec.Meta(max_length=2000)] = ""
+    error_code: Text = ""
+    script: Annotated[str, msgspec.Meta(max_length=1024)] = ""
     log_tail: Annotated[str, msgspec.Meta(max_length=LOG_TAIL_BYTES_MAX)] = ""
     budget_ms: Moment = 0
     started_at_ms: Moment = 0
     ended_at_ms: Moment = 0
+    waits_for: Text = ""

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
+
+import structlog
 
 from sixfold.errors import UsageError
 from sixfold.files import system_file
 from sixfold.process import Process
 from sixfold_functions.deploy import registration, signed_command
-from sixfold_functions.deploy.agent import agent
+from sixfold_functions.deploy.agent.agent import Agent, StartError
 from sixfold_functions.deploy.agent.settings import Settings
 
 
@@ -17,28 +20,37 @@ def folder_of(data_dir: Path, instance: str) -> Path:
     return data_dir / "deploy" / "instances" / instance
 
 
-def settings_of(data_dir: Path, instance: str, group: str = "") -> Settings:
-    """Returns the settings of a local instance. Registers the instance if it is new."""
+def settings_of(data_dir: Path, instance: str) -> Settings:
+    """Returns the settings of a local instance. Creates its credential if it is new."""
     data_dir = data_dir.resolve()  # the sandbox does not contain the symbolic links
-    credential, group = registration.register(data_dir, instance, group)
     return Settings(
         instance=instance,
-        group=group,
-        folder=folder_of(data_dir, instance),
-        credential=credential,
-        public_key=signed_command.ensure(data_dir),
         gateway=str(data_dir / system_file.GATEWAY_FILE),
-        data_dir=data_dir,
+        folder=str(folder_of(data_dir, instance)),
+        credential=str(registration.local_credential(data_dir, instance)),
+        public_key=str(signed_command.ensure(data_dir)),
+        data_dir=str(data_dir),
     )
 
 
 async def run(process: Process) -> None:
-    """Runs the agent of the instance `--instance`.
+    """Runs the agent of the instance `--instance`."""
+    if "instance" not in process.options:
+        raise UsageError("deploy.agent needs the option --instance NAME")
+    loop, logger = asyncio.get_running_loop(), structlog.get_logger().bind(process=process.name)
 
-    `--group` is optional; the default is the instance's current group, or `production` for a new instance.
-    """
-    options = process.options
-    if "instance" not in options:
-        raise UsageError("deploy.agent needs the option --instance NAME; --group GROUP is optional")
-    settings = settings_of(process.data_dir, options["instance"], options.get("group", ""))
-    await agent.run(settings, process.stopping, ready=process.ready, clock=process.clock)
+    def log(level: str, event: str, **fields: object) -> None:
+        getattr(logger, level)(event, **fields)
+
+    def ready() -> None:
+        loop.call_soon_threadsafe(process.ready)
+
+    agent = Agent(settings_of(process.data_dir, process.options["instance"]), log=log, ready=ready)
+    stopping = asyncio.create_task(process.stopping.wait())
+    stopping.add_done_callback(lambda _: agent.stop())
+    try:
+        await asyncio.to_thread(agent.run)
+    except StartError as error:
+        raise UsageError(str(error)) from error
+    finally:
+        stopping.cancel()

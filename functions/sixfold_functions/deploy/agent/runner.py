@@ -1,0 +1,307 @@
+"""The agent's child process: verifies one command, runs its lifecycle events in order, and reports each one.
+
+It talks to its parent (`agent.py`) in lines of JSON on standard input and output. It reads a `_Request` and answers with
+`{"refused": REASON}`, where an empty reason means that the command is valid. After `{"run": true}` it writes reports.
+`{"stop": REASON}` ends the command early. If the input ends, the process ends at once, and its script with it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import functools
+import os
+import sys
+import threading
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import msgspec
+
+from sixfold import clock as clocks
+from sixfold.errors import SixfoldError
+from sixfold.files import private_files
+from sixfold.files.lock import FileLock
+from sixfold_functions.deploy import signed_command
+from sixfold_functions.deploy.agent import ansible, hook_script, installer, messages
+from sixfold_functions.deploy.agent.agent import backoff_s
+from sixfold_functions.deploy.agent.gateway_client import Connection, GatewayError, UnreachableError
+from sixfold_functions.deploy.agent.settings import Settings
+from sixfold_functions.deploy.agent.state_folder import Folder, safe_name
+from sixfold_functions.deploy.revision import appspec, bundle
+from sixfold_functions.deploy.signed_command import Command
+from sixfold_functions.sandbox import search_path
+
+if TYPE_CHECKING:
+    from sixfold_functions.deploy.agent.credentials_endpoint import Endpoint
+
+DOWNLOAD_S_MAX = 600
+"""Time limit of DownloadBundle, including retries."""
+INSTALL_S_MAX = 600
+"""Time limit for Install that the agent reports to the system. The agent does not stop Install after this time."""
+_MESSAGE_CHARS_MAX = 1500
+_SCRIPT_CHARS_MAX = 1024
+
+
+class StoppedError(SixfoldError):
+    """The command was ended early."""
+
+
+class _Request(msgspec.Struct, frozen=True):
+    settings: Settings
+    envelope: messages.Envelope
+    role: bool
+    """Whether the instance had a role when the command arrived."""
+    accepted: bool = False
+    """Whether the agent has accepted the command earlier. It has waited since then, and may have expired."""
+
+
+class _Job(NamedTuple):
+    """The work of a lifecycle event and its time limit."""
+
+    budget_s: float
+    do: Callable[[], Awaitable[None]]
+
+
+class _Runner:
+    """Executes a verified command on this instance."""
+
+    def __init__(self, command: Command, settings: Settings, clock: clocks.Clock) -> None:
+        self._command = command
+        self._data_dir = settings.data_dir
+        self._folder = Folder(Path(settings.folder))
+        self._connection = Connection(settings)
+        self._clock = clock
+        self._endpoint: Endpoint | None = None
+        self._group_id = safe_name(command.group_id)
+        self._revision = self._folder.revision(self._group_id, command.deployment_id)
+        self._interruptible: asyncio.Future[None] | None = None
+        self._stopped = ""
+
+    def stop(self, reason: str) -> None:
+        """Ends the running script or download, and the command after the current lifecycle event."""
+        if not self._stopped and self._interruptible is not None:
+            self._interruptible.cancel()
+        self._stopped = self._stopped or reason
+
+    async def run(self, *, role: bool) -> messages.Report:
+        """Runs the lifecycle events until one fails. Sends all reports but the last one, which it returns."""
+        self._folder.make()
+        # The process of an agent that was killed may not have ended yet.
+        await asyncio.to_thread(FileLock(self._folder.path / "command.lock").acquire, wait=True)
+        async with contextlib.AsyncExitStack() as stack:
+            log = stack.enter_context(contextlib.closing(hook_script.Log(self._revision / "logs" / "scripts.log")))
+            if role:
+                from sixfold_functions.deploy.agent.credentials_endpoint import lending
+
+                self._endpoint = await stack.enter_async_context(
+                    lending(self._folder.tokens, self._connection, self._clock)
+                )
+            for event in self._command.events:
+                report = await self._run_event(event, log)
+                if report.status == "Failed" or event == self._command.events[-1]:
+                    break
+                _send(report)
+        await asyncio.to_thread(self._folder.prune, self._group_id, self._command.deployment_id)
+        return report
+
+    async def _run_event(self, event: str, log: hook_script.Log) -> messages.Report:
+        """Runs a lifecycle event, and returns the report of its end."""
+        command = self._command
+        begun = messages.Report(
+            group_id=command.group_id,
+            deployment_id=command.deployment_id,
+            command_id=command.command_id,
+            status="InProgress",
+            lifecycle_event=event,
+            started_at_ms=clocks.now_ms(self._clock),
+        )
+        result: dict[str, Any] = {"status": "Skipped", "message": "no script"}
+        log.mark()
+        try:
+            if self._stopped:
+                raise StoppedError(self._stopped)
+            if job := self._job(event, log):
+                _send(msgspec.structs.replace(begun, budget_ms=int(job.budget_s * 1000)))
+                await job.do()
+                result = {"status": "Succeeded"}
+        except (SixfoldError, GatewayError, OSError) as error:
+            log.line(f"[agent]{event} failed: {error}")
+            message = (
+                str(error).encode(errors="replace").decode()[:_MESSAGE_CHARS_MAX]
+            )  # a file's name may be any bytes
+            if event in command.ignore_failures and not self._stopped:
+                result = {"status": "Skipped", "message": f"failure ignored: {message}"}
+            else:
+                result = {"status": "Failed", "message": message, "error_code": "UnknownError"}
+                if isinstance(error, hook_script.ScriptError):
+                    result |= {"error_code": error.code, "script": error.script[:_SCRIPT_CHARS_MAX]}
+        return msgspec.structs.replace(begun, **result, log_tail=log.tail(), ended_at_ms=clocks.now_ms(self._clock))
+
+    def _job(self, event: str, log: hook_script.Log) -> _Job | None:
+        if event == "DownloadBundle":
+            return _Job(DOWNLOAD_S_MAX, self._download)
+        if event == "Install":
+            return _Job(INSTALL_S_MAX, lambda: asyncio.to_thread(self._install))
+        revision = self._revision if (self._revision / "spec").exists() else self._folder.last_install(self._group_id)
+        if revision is None or not (scripts := _spec_of(revision).hooks.get(event)):
+            return None
+
+        async def run_scripts() -> None:
+            for each in scripts:
+                log.line(f"LifecycleEvent - {event}")
+                log.line(f"Script - {each.location}")
+                await self._until_stopped(functools.partial(self._run_script, event, each, revision / "archive", log))
+
+        return _Job(min(sum(each.timeout_s for each in scripts), appspec.TIMEOUT_S_MAX), run_scripts)
+
+    async def _until_stopped(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Does work that `stop` cancels. Raises StoppedError then."""
+        if self._stopped:
+            raise StoppedError(self._stopped)
+        self._interruptible = asyncio.ensure_future(work())
+        try:
+            await self._interruptible
+        except asyncio.CancelledError:
+            raise StoppedError(self._stopped) from None
+
+    async def _run_script(self, event: str, script: appspec.Script, archive: Path, log: hook_script.Log) -> None:
+        sandbox: tuple[str, ...] = ()
+        if self._data_dir and script.runas is not None:
+            log.line(f"[agent]runas: {script.runas} has no effect on an instance that `sixfold up` starts")
+            script = dataclasses.replace(script, runas=None)
+        environment = self._environment(event, script)
+        if self._data_dir:
+            environment["HOME"] = str(self._folder.home)
+            sandbox = await asyncio.to_thread(
+                hook_script.sandbox_of, Path(self._data_dir), self._folder, archive, environment
+            )
+        if script.variables is not None:
+            temporary = self._folder.temporary if sandbox else None
+            await ansible.run(archive, script, environment=environment, log=log, sandbox=sandbox, temporary=temporary)
+            return
+        await hook_script.run(
+            archive,
+            script.location,
+            timeout_s=script.timeout_s,
+            environment=environment,
+            user=script.runas,
+            log=log,
+            sandbox=sandbox,
+        )
+
+    def _environment(self, event: str, script: appspec.Script) -> dict[str, str]:
+        """Returns the whole environment of a script. Of the agent's own variables, only PATH is included."""
+        command, uid = self._command, hook_script.identity(script.location, script.runas)[0]
+        return {
+            **command.environment,
+            **(self._endpoint.environment(uid) if self._endpoint else {}),
+            "PATH": search_path(),
+            "LANG": "C.UTF-8",
+            "LIFECYCLE_EVENT": event,
+            "DEPLOYMENT_ID": command.deployment_id,
+            "APPLICATION_NAME": command.application,
+            "DEPLOYMENT_GROUP_NAME": command.group,
+            "DEPLOYMENT_GROUP_ID": command.group_id,
+            "BUNDLE_COMMIT": command.revision,
+            "INSTANCE_ID": command.instance,
+            "INSTANCE_ROOT": str(self._folder.root.resolve()),
+        }
+
+    async def _download(self) -> None:
+        path = self._revision / f"{safe_name(self._command.artifact)}.tar.gz"
+        kept = await asyncio.to_thread(self._folder.kept, self._command.artifact)
+        if kept is None:
+            await self._until_stopped(lambda: self._fetch(path))
+        elif kept != path:
+            path.unlink(missing_ok=True)
+            path.hardlink_to(kept)
+        await asyncio.to_thread(self._unpack, path)
+
+    async def _fetch(self, target: Path) -> None:
+        """Downloads the artifact. Asks again while the gateway is away or busy."""
+
+        def download() -> None:
+            with target.open("wb") as file:
+                self._connection.download(self._command.artifact, file, bundle.DOWNLOAD_BYTES_MAX)
+
+        deadline_s, failures = self._clock.monotonic() + DOWNLOAD_S_MAX, 0
+        while True:
+            try:
+                return await asyncio.to_thread(download)
+            except UnreachableError:
+                if self._clock.monotonic() > deadline_s:
+                    raise
+            failures += 1
+            await self._clock.sleep(backoff_s(failures))
+
+    def _unpack(self, path: Path) -> None:
+        archive = self._revision / "archive"
+        contents = bundle.inspect(path, self._command.appspec)
+        bundle.unpack(path, archive, contents.prefix)
+        # Later commands and the next deployment read this copy, because scripts can change the one in the archive.
+        private_files.replace(self._revision / "spec", (archive / contents.spec.file).read_bytes())
+
+    def _install(self) -> None:
+        spec = _spec_of(self._revision)
+        if spec.file_exists is None:
+            spec = dataclasses.replace(spec, file_exists=appspec.FileExists(self._command.file_exists_behavior))
+        installer.install(self._folder, self._group_id, spec, self._revision / "archive")
+        self._folder.set_last_install(self._group_id, self._command.deployment_id)
+
+
+def _spec_of(revision: Path) -> appspec.AppSpec:
+    return appspec.parse((revision / "spec").read_bytes())
+
+
+def _send(message: object) -> None:
+    try:
+        sys.stdout.buffer.write(msgspec.json.encode(message) + b"\n")
+        sys.stdout.buffer.flush()
+    except BrokenPipeError:
+        os._exit(1)
+
+
+def _receive() -> bytes:
+    """Returns the parent's next message. Ends this process if the parent has ended or no longer needs it."""
+    line = sys.stdin.buffer.readline()
+    if not line.endswith(b"\n"):
+        os._exit(1)
+    return line
+
+
+async def _run(runner: _Runner, *, role: bool) -> None:
+    loop = asyncio.get_running_loop()
+
+    def listen() -> None:
+        while True:
+            loop.call_soon_threadsafe(runner.stop, msgspec.json.decode(_receive())["stop"])
+
+    threading.Thread(target=listen, daemon=True).start()
+    try:
+        _send(await runner.run(role=role))
+    except (SixfoldError, OSError) as error:  # the agent's folder cannot be written
+        _send({"refused": f"the agent cannot run the command: {error}"[:_MESSAGE_CHARS_MAX]})
+    os._exit(0)  # a download that was stopped may still run in its thread
+
+
+def main() -> None:
+    """Checks and runs the command that the parent sends."""
+    clock = clocks.SystemClock()
+    try:
+        request = msgspec.json.decode(_receive(), type=_Request)
+        key = signed_command.public_key(Path(request.settings.public_key))
+        command = signed_command.verify(request.envelope.payload, request.envelope.signature, key)
+        signed_command.admit(command, request.settings.instance, 0 if request.accepted else clocks.now_ms(clock))
+    except (SixfoldError, OSError, msgspec.DecodeError) as error:
+        _send({"refused": str(error)[:_MESSAGE_CHARS_MAX]})
+        return
+    _send({"refused": ""})
+    _receive()
+    asyncio.run(_run(_Runner(command, request.settings, clock), role=request.role))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,1 @@
+"""Revisions: their AppSpec, their archives, and the places that they come from."""

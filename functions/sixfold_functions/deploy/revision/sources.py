@@ -1,0 +1,311 @@
+"""Fetches revisions from S3 and GitHub into the system's object store, and validates them.
+
+A revision is fetched once, by the system. Agents download it from the gateway, so they need neither credentials for its
+source nor a way to it. Source for `RevisionLocation`: CodeDeploy API reference.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+import re
+import tempfile
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import msgspec
+
+from sixfold.errors import TemporaryError, UsageError
+from sixfold.files import content_store, private_files, yaml_document
+from sixfold_events.types.deploy import DeploymentSpec
+from sixfold_functions.deploy.plan import CannotBeginError
+from sixfold_functions.deploy.revision import bundle
+
+if TYPE_CHECKING:
+    from obstore import GetOptions
+    from obstore.store import S3Store
+
+    from sixfold.process import Process
+
+OWN_BUCKET = "sixfold"
+"""The name of the system's object store in an S3 location. The key is an artifact's digest."""
+S3_ENDPOINT = "SIXFOLD_DEPLOY_S3_ENDPOINT"
+"""URL of the S3-like store that has revisions; Amazon S3 by default."""
+S3_REGION = "SIXFOLD_DEPLOY_S3_REGION"
+"""Region of that store; us-east-1 by default."""
+S3_ACCESS_KEY_ID = "SIXFOLD_DEPLOY_S3_ACCESS_KEY_ID"
+"""Access key for revisions. Without it, requests are not signed. The keys in `AWS_*` are never used for revisions."""
+S3_SECRET_ACCESS_KEY = "SIXFOLD_DEPLOY_S3_SECRET_ACCESS_KEY"  # noqa: S105 (the name of a variable)
+"""Secret of that access key."""
+GITHUB_API = "SIXFOLD_DEPLOY_GITHUB_API"
+"""URL of GitHub's API; https://api.github.com by default. For GitHub Enterprise Server: https://HOST/api/v3."""
+SILENCE_S = 60
+"""Longest wait for the next bytes of a download."""
+VALID_MAX = 1024
+"""Number of artifacts that a process remembers as valid."""
+_DOWNLOAD_S_MAX = 1200
+_REDIRECTS_MAX = 5
+_INVALID, _MISSING = "INVALID_REVISION", "REVISION_MISSING"
+_OWNER, _REPOSITORY = r"[A-Za-z0-9][A-Za-z0-9_-]{0,99}", r"(?!\.\.?\Z)[A-Za-z0-9._-]{1,100}"
+_TOKEN_NAME = re.compile(rf"{_OWNER}(/{_REPOSITORY})?")
+_TOKEN = re.compile(r"[!-~]{1,1024}")
+_Word = Annotated[str, msgspec.Meta(pattern=r"\A[ -~]{0,1024}\Z")]
+
+
+class _S3Location(msgspec.Struct, frozen=True, rename="camel"):
+    bucket: Annotated[str, msgspec.Meta(pattern=r"\A[A-Za-z0-9][A-Za-z0-9._-]{2,254}\Z")]
+    key: Annotated[str, msgspec.Meta(pattern=r"\A[^\x00-\x1f]{1,1024}\Z")]
+    bundle_type: str = "tgz"
+    version: _Word = ""
+    e_tag: _Word = ""
+
+
+class _GitHubLocation(msgspec.Struct, frozen=True, rename="camel"):
+    repository: Annotated[str, msgspec.Meta(pattern=rf"\A{_OWNER}/{_REPOSITORY}\Z")]
+    commit_id: Annotated[str, msgspec.Meta(pattern=r"\A[A-Za-z0-9][A-Za-z0-9._-]{0,199}\Z")]
+
+
+class _Location(msgspec.Struct, frozen=True):
+    s3: _S3Location | None = msgspec.field(default=None, name="s3Location")
+    github: _GitHubLocation | None = msgspec.field(default=None, name="gitHubLocation")
+
+
+class _Options(msgspec.Struct, frozen=True):
+    sha256: Annotated[str, msgspec.Meta(pattern=r"\A([0-9a-fA-F]{64})?\Z")] = ""
+
+
+async def checked_artifact(process: Process, spec: DeploymentSpec) -> str:
+    """Returns the digest of a deployment's revision: a valid `.tar.gz` in the object store.
+
+    Fetches `spec.location` unless `spec.artifact` is set. Raises CannotBeginError if the revision is missing or invalid,
+    and other errors if a retry may help.
+    """
+    try:
+        expected = msgspec.json.decode(spec.options or "{}", type=_Options).sha256.lower()
+        location = msgspec.json.decode("{}" if spec.artifact else spec.location or "{}", type=_Location)
+    except msgspec.DecodeError as error:
+        raise CannotBeginError(_INVALID, f"the revision's location or SHA-256 is not valid: {error}") from error
+    try:
+        if not spec.location:  # otherwise the digest is that of the download, which a rollback does not repeat
+            _compare(spec.artifact, expected)
+        artifact = spec.artifact or await _fetch(process, location, expected)
+        await _validate(process, artifact, spec.appspec)
+    except content_store.ObjectNotFoundError as error:
+        raise CannotBeginError(_MISSING, str(error)) from error
+    except (content_store.ObjectError, bundle.ArchiveError, yaml_document.DocumentError) as error:
+        raise CannotBeginError(_INVALID, str(error)) from error
+    return artifact
+
+
+def environment_of(location: str) -> dict[str, str]:
+    """Returns the variables that tell scripts about an S3 location; empty for other or invalid locations."""
+    try:
+        s3 = msgspec.json.decode(location or "{}", type=_Location).s3
+    except msgspec.DecodeError:
+        return {}
+    if s3 is None:
+        return {}
+    return {"BUNDLE_BUCKET": s3.bucket, "BUNDLE_KEY": s3.key, "BUNDLE_VERSION": s3.version, "BUNDLE_ETAG": s3.e_tag}
+
+
+def _open_valid(_process: Process) -> dict[tuple[str, str], None]:
+    """Returns the digests and AppSpec names that were found valid, oldest first."""
+    return {}
+
+
+async def _validate(process: Process, artifact: str, appspec: str) -> None:
+    if await process.objects.size(artifact) > bundle.DOWNLOAD_BYTES_MAX:
+        raise _too_large()
+    valid = await process.resources.get(_open_valid)
+    if (artifact, appspec) in valid:
+        return
+    with tempfile.TemporaryDirectory(prefix="sixfold-deploy-") as folder:
+        path = Path(folder) / "bundle.tar.gz"
+        await process.objects.save(artifact, path)
+        await asyncio.to_thread(bundle.inspect, path, appspec)
+    valid[artifact, appspec] = None
+    if len(valid) > VALID_MAX:
+        del valid[next(iter(valid))]
+
+
+async def _fetch(process: Process, location: _Location, expected: str) -> str:
+    """Stores the revision at `location` as a `.tar.gz`, and returns its digest."""
+    s3, github = location.s3, location.github
+    if s3 and s3.bucket == OWN_BUCKET and s3.bundle_type == "tgz":
+        _compare(s3.key, expected)
+        return s3.key
+    if s3:
+        chunks = _from_own_store(process, s3.key) if s3.bucket == OWN_BUCKET else _from_s3(s3)
+    elif github:
+        chunks = _from_github(github, _token_for(process.data_dir, github.repository))
+    else:
+        raise CannotBeginError(_INVALID, "found no revision; expected an artifact, an s3Location or a gitHubLocation")
+    with tempfile.TemporaryDirectory(prefix="sixfold-deploy-") as folder:
+        fetched, converted = Path(folder) / "fetched", Path(folder) / "bundle.tar.gz"
+        _compare(await _save(chunks, fetched), expected)
+        await asyncio.to_thread(bundle.convert, fetched, converted)
+        return await process.objects.put(converted, bytes_max=bundle.DOWNLOAD_BYTES_MAX)
+
+
+async def _save(chunks: AsyncGenerator[bytes], target: Path) -> str:
+    """Writes a download to a file, and returns its SHA-256."""
+    hasher = hashlib.sha256()
+    async with aclosing(chunks):
+        with target.open("wb") as file:
+            async for chunk in chunks:
+                if file.tell() + len(chunk) > bundle.DOWNLOAD_BYTES_MAX:
+                    raise _too_large()
+                hasher.update(chunk)
+                await asyncio.to_thread(file.write, chunk)
+    return hasher.hexdigest()
+
+
+def _compare(found: str, expected: str) -> None:
+    if expected and found != expected:
+        raise CannotBeginError(
+            _INVALID, f"the revision has the SHA-256 {found[:64]}; expected {expected}. Check who changed it"
+        )
+
+
+def _too_large() -> CannotBeginError:
+    return CannotBeginError(_INVALID, f"the revision is larger than {bundle.DOWNLOAD_BYTES_MAX} bytes; make it smaller")
+
+
+async def _from_own_store(process: Process, digest: str) -> AsyncGenerator[bytes]:
+    async for chunk in process.objects.open(digest):
+        yield chunk
+
+
+async def _from_s3(location: _S3Location) -> AsyncGenerator[bytes]:
+    import obstore
+    from obstore import exceptions
+
+    url = f"s3://{location.bucket}/{location.key}"
+    options: GetOptions = {"version": location.version} if location.version else {}
+    try:
+        result = await obstore.get_async(_s3_store(location.bucket), location.key, options=options)
+        found = {"eTag": (result.meta["e_tag"] or "").strip('"'), "version": result.meta["version"] or "null"}
+        for name, wanted in (("eTag", location.e_tag.strip('"')), ("version", location.version)):
+            if wanted and found[name] != wanted:
+                raise CannotBeginError(
+                    _INVALID, f"{url} has the {name} {found[name][:200]}; expected {wanted}. Check who changed it"
+                )
+        if result.meta["size"] > bundle.DOWNLOAD_BYTES_MAX:
+            raise _too_large()
+        async for chunk in result.stream(min_chunk_size=content_store.CHUNK_BYTES):
+            yield bytes(chunk)
+    except FileNotFoundError:
+        version = location.version and f" in version {location.version}"
+        raise CannotBeginError(_MISSING, f"{url} does not exist{version}; check it, and {S3_ENDPOINT}") from None
+    except (exceptions.PermissionDeniedError, exceptions.UnauthenticatedError):
+        raise CannotBeginError(
+            _MISSING, f"{url} may not be read; start Sixfold with {S3_ACCESS_KEY_ID} and {S3_SECRET_ACCESS_KEY}"
+        ) from None
+    except (exceptions.InvalidPathError, ValueError) as error:
+        raise CannotBeginError(_INVALID, f"{url} is not a valid address: {_first_line(error)}") from None
+    except exceptions.BaseError as error:
+        raise TemporaryError(f"cannot read {url}: {_first_line(error)}") from None
+
+
+def _first_line(error: Exception) -> str:
+    return str(error).partition("\n")[0][:500]
+
+
+def _s3_store(bucket: str) -> S3Store:
+    """Opens a bucket with the settings for revisions.
+
+    obstore takes what is not given here from the variables `AWS_*`. These are for the system's backups, which somebody
+    who may only deploy must not be able to read.
+    """
+    from obstore.store import S3Store
+
+    region = os.environ.get(S3_REGION) or "us-east-1"
+    endpoint = os.environ.get(S3_ENDPOINT) or f"https://s3.{region}.amazonaws.com"
+    key, secret = os.environ.get(S3_ACCESS_KEY_ID, ""), os.environ.get(S3_SECRET_ACCESS_KEY, "")
+    return S3Store(
+        bucket,
+        config={
+            "aws_endpoint_url_s3": endpoint,  # a plain `endpoint` would lose against AWS_ENDPOINT_URL_S3
+            "region": region,
+            "virtual_hosted_style_request": False,
+            "skip_signature": not key,
+        },
+        credential_provider=lambda: {"access_key_id": key, "secret_access_key": secret, "expires_at": None},
+        client_options={"allow_http": endpoint.startswith("http://"), "timeout": f"{_DOWNLOAD_S_MAX}s"},
+        retry_config={"max_retries": 0},  # the function retries
+    )
+
+
+async def _from_github(location: _GitHubLocation, token: str) -> AsyncGenerator[bytes]:
+    """Yields the archive of a commit. Source: GitHub REST API, "Download a repository archive (tar)"."""
+    import httpx
+
+    what = f"commit {location.commit_id} of {location.repository}"
+    api = (os.environ.get(GITHUB_API) or "https://api.github.com").rstrip("/")
+    url = f"{api}/repos/{location.repository}/tarball/{location.commit_id}"
+    headers = {"Accept-Encoding": "identity", **({"Authorization": f"Bearer {token}"} if token else {})}
+    try:
+        # httpx leaves out the header Authorization when it follows a redirect to another host or port.
+        async with (
+            httpx.AsyncClient(timeout=SILENCE_S, follow_redirects=True, max_redirects=_REDIRECTS_MAX) as client,
+            client.stream("GET", url, headers=headers) as response,
+        ):
+            status = response.status_code
+            limited = response.headers.get("x-ratelimit-remaining") == "0" or "retry-after" in response.headers
+            if status in (401, 403, 404, 422) and not (status == 403 and limited):
+                owner = location.repository.partition("/")[0]
+                advice = "check that its token is valid" if token else "a private repository needs a token"
+                raise CannotBeginError(
+                    _MISSING, f"GitHub answered {status} for {what}; {advice}: `sixfold deploy github-token {owner}`"
+                )
+            if status != 200:
+                raise TemporaryError(f"GitHub answered {status} for {what}{': too many requests' if limited else ''}")
+            async for chunk in response.aiter_raw(content_store.CHUNK_BYTES):
+                yield chunk
+    except httpx.HTTPError as error:  # its message is left out, because the URL of a redirect holds a secret
+        raise TemporaryError(f"cannot fetch {what} from {api}: {type(error).__name__}") from None
+
+
+# Tokens for GitHub. Each is named after an owner or a repository, and is sent only for these.
+
+
+def store_token(data_dir: Path, name: str, token: str) -> None:
+    """Stores the token for the owner or the `owner/repository` `name`. Raises UsageError if either is invalid."""
+    path = _token_path(data_dir, name)
+    if not _TOKEN.fullmatch(token.strip()):
+        raise UsageError("the token is not valid; expected one line of at most 1024 characters without spaces")
+    private_files.make_folder(path.parent.parent)
+    private_files.make_folder(path.parent)
+    private_files.replace(path, token.strip().encode(), wipe=True)
+
+
+def token_names(data_dir: Path) -> list[str]:
+    """Returns the names of the stored tokens, sorted and in lower case."""
+    return sorted(path.stem.replace("+", "/") for path in _token_folder(data_dir).glob("[!.]*.token"))
+
+
+def delete_token(data_dir: Path, name: str) -> None:
+    """Deletes a token. Raises UsageError if there is none with this name."""
+    try:
+        _token_path(data_dir, name).unlink()
+    except FileNotFoundError:
+        raise UsageError(f"there is no token {name!r}; found {', '.join(token_names(data_dir)) or 'none'}") from None
+
+
+def _token_for(data_dir: Path, repository: str) -> str:
+    """Returns the token of a repository, or else that of its owner; empty if there is neither."""
+    paths = (_token_path(data_dir, name) for name in (repository, repository.partition("/")[0]))
+    return next((path.read_text() for path in paths if path.exists()), "")
+
+
+def _token_folder(data_dir: Path) -> Path:
+    return data_dir / "deploy" / "github-tokens"
+
+
+def _token_path(data_dir: Path, name: str) -> Path:
+    if not _TOKEN_NAME.fullmatch(name):
+        raise UsageError(f"the token's name is {name[:120]!r}; expected OWNER or OWNER/REPOSITORY, as on GitHub")
+    return _token_folder(data_dir) / f"{name.lower().replace('/', '+')}.token"

@@ -1,0 +1,409 @@
+"""The agent as a process: it gets signed commands through a real gateway, runs real scripts, and is killed."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import itertools
+import os
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+import pytest_asyncio
+from tests.conftest import missing
+from tests.functions.deploy.system import System, hooks
+from tests.support.leftovers import lives
+from tests.support.waiting import CLOCK, eventually
+
+from sixfold import clock as clocks
+from sixfold.publisher import Publisher
+from sixfold_events.types.deploy import AgentCommandIssued, DeploymentStepReported, Step
+from sixfold_functions.deploy import model, routes, signed_command
+from sixfold_functions.deploy.agent.state_folder import REVISIONS_MAX
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+either = pytest.mark.parametrize("instance", ["i-1", "s-1"])
+"""An agent on a machine of its own, and one that `sixfold up` starts: the hooks of the latter run in a sandbox."""
+BLOCK, ALLOW = ("BeforeBlockTraffic", "AfterBlockTraffic"), ("BeforeAllowTraffic", "AfterAllowTraffic")
+HANGS = 'echo $$ > "$INSTANCE_ROOT/$DEPLOYMENT_ID"; exec sleep 300'
+WAITS = (
+    'echo $$ > "$INSTANCE_ROOT/$DEPLOYMENT_ID"; until [ -f "$INSTANCE_ROOT/$DEPLOYMENT_ID.go" ]; do sleep 0.05; done'
+)
+_NUMBERS = itertools.count()
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def one(system: System) -> System:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("AGENT_SECRET", "hidden")
+        await system.start_agent("i-1")
+        await system.start_agent("s-1", "sandboxed", local=True)
+    return system
+
+
+@dataclasses.dataclass
+class Sent:
+    """A command that a test has sent in the place of the rollout."""
+
+    system: System
+    command: signed_command.Command
+
+    @property
+    def root(self) -> Path:
+        return self.system.folder(self.command.instance) / "root"
+
+    async def reports(self) -> list[DeploymentStepReported]:
+        found = await self.system.events(DeploymentStepReported)
+        return [each for each in found if each.command_id == self.command.command_id]
+
+    async def steps(self) -> list[Step]:
+        """The ends of its lifecycle events, once the command has ended."""
+
+        async def look() -> list[Step]:
+            steps = dict.fromkeys(each.step for each in await self.reports())
+            ended = [each for each in steps if each and each.status != "InProgress"]
+            over = ended and (ended[-1].status == "Failed" or ended[-1].lifecycle_event == self.command.events[-1])
+            return ended if over else []
+
+        return await eventually(look, f"{self.command.command_id} has ended", 90)
+
+    async def end(self) -> Step:
+        return (await self.steps())[-1]
+
+    async def succeeds(self) -> None:
+        assert (await self.end()).status != "Failed", await self.end()
+
+    async def script(self) -> int:
+        """The process id of its script `HANGS` or `WAITS`."""
+        return await pid_in(self.root / self.command.deployment_id)
+
+    async def then(self, events: Sequence[str], **more: Any) -> Sent:
+        """Sends another command of the same deployment."""
+        changed = {**msgspec.structs.asdict(self.command), "events": tuple(events), **more}
+        command = signed_command.Command(**{**changed, "command_id": f"command-{next(_NUMBERS)}"})
+        payload, signature = signed_command.sign(command, signed_command.open_signer(self.system.process))
+        named = {name: getattr(command, name) for name in ("instance", "command_id", "deployment_id", "artifact")}
+        issued = AgentCommandIssued(
+            **named, stops=not events, payload=payload, signature=signature, expires_at_ms=command.expires_at_ms
+        )
+        await Publisher(self.system.process.require_bus(), source="/test").publish(issued)
+        return Sent(self.system, command)
+
+
+async def send(system: System, files: Mapping[str, str], events: Sequence[str] = model.INSTALL, **more: Any) -> Sent:
+    """Sends the first command of a new deployment: by default to i-1, and in a group of its own."""
+    name = f"d-{next(_NUMBERS)}"
+    command = signed_command.Command(
+        **dict.fromkeys(("command_id", "group_id", "deployment_id"), name),
+        instance="i-1",
+        group="production",
+        application="web",
+        revision="abc",
+        appspec="appspec.yml",
+        artifact=await system.store(files),
+        events=(),
+        expires_at_ms=clocks.now_ms(CLOCK) + 3_600_000,
+    )
+    return await Sent(system, command).then(events, **more)
+
+
+def timed(files: dict[str, str], timeout_s: int = 600) -> dict[str, str]:
+    """The revision with another timeout for its scripts."""
+    return {**files, "appspec.yml": re.sub(r"timeout: \d+", f"timeout: {timeout_s}", files["appspec.yml"])}
+
+
+async def pid_in(path: Path) -> int:
+    return int(await eventually(lambda: path.exists() and path.read_text().strip(), f"{path} has a process id"))
+
+
+def parent_of(pid: int) -> int:
+    return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
+
+
+async def test_a_hook_gets_exactly_the_environment_that_codedeploy_gives_and_the_instance(one: System) -> None:
+    """Nothing of the agent's own environment reaches a script but PATH."""
+    files = hooks(AfterInstall='env > "$INSTANCE_ROOT/environment"')
+    sent = await send(one, files, group_id="g-1", environment={"BUNDLE_KEY": "web.zip"})
+    assert [each.lifecycle_event for each in await sent.steps()] == list(model.INSTALL)
+    found = dict(line.split("=", 1) for line in (sent.root / "environment").read_text().splitlines())
+    shell = {"PWD", "OLDPWD", "SHLVL", "_"}
+    assert {name: value for name, value in found.items() if name not in shell | {"PATH", "LANG"}} == {
+        "LIFECYCLE_EVENT": "AfterInstall",
+        "DEPLOYMENT_ID": sent.command.deployment_id,
+        "APPLICATION_NAME": "web",
+        "DEPLOYMENT_GROUP_NAME": "production",
+        "DEPLOYMENT_GROUP_ID": "g-1",
+        "BUNDLE_COMMIT": "abc",
+        "BUNDLE_KEY": "web.zip",
+        "INSTANCE_ID": "i-1",
+        "INSTANCE_ROOT": str(sent.root),
+    }
+
+
+async def test_scripts_come_from_the_installed_revision_until_the_new_one_is_downloaded(one: System) -> None:
+    def revision(name: str) -> dict[str, str]:
+        script = f'echo {name} $LIFECYCLE_EVENT >> "$INSTANCE_ROOT/order"'
+        return hooks(**dict.fromkeys((*BLOCK, "ApplicationStop", "AfterInstall", *ALLOW), script))
+
+    for name in ("old", "new"):
+        sent = await send(one, revision(name), BLOCK[:1], group_id="order")
+        await sent.then((BLOCK[1], *model.INSTALL, ALLOW[0]))
+        await (await sent.then(ALLOW[1:])).succeeds()
+    await (await send(one, revision("never-downloaded"), ALLOW, group_id="order")).succeeds()
+    assert (sent.root / "order").read_text().splitlines() == [
+        *(f"old {each}" for each in ("AfterInstall", *ALLOW, *BLOCK, "ApplicationStop")),
+        *(f"new {each}" for each in ("AfterInstall", *ALLOW, *ALLOW)),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "code", "said"),
+    [
+        ("true", "echo no good >&2; exit 7", "ScriptFailed", "failed with exit code 7: no good"),
+        ("rm AfterInstall.sh", "true", "ScriptMissing", "is missing in the revision"),
+        ("rm AfterInstall.sh; mkdir AfterInstall.sh", "true", "ScriptNotExecutable", "is not a file"),
+    ],
+)
+async def test_a_failure_names_its_script_and_has_codedeploys_code_unless_it_is_to_be_ignored(
+    one: System, before: str, after: str, code: str, said: str
+) -> None:
+    files = hooks(BeforeInstall=before, AfterInstall=after)
+    end = await (await send(one, files)).end()
+    assert (end.lifecycle_event, end.status, end.error_code) == ("AfterInstall", "Failed", code)
+    assert (end.script, end.message) == ("AfterInstall.sh", f"script AfterInstall.sh {said}")
+    assert said in end.log_tail
+    steps = await (await send(one, files, ignore_failures=("AfterInstall",))).steps()
+    assert [each.status for each in steps[-3:]] == ["Skipped"] * 3
+    assert steps[-3].message == f"failure ignored: {end.message}"
+
+
+@either
+@pytest.mark.parametrize(
+    ("script", "said"),
+    [
+        pytest.param('trap "" TERM; sleep 300 & wait; sleep 300', "ran longer than 2 s and was stopped", id="too long"),
+        pytest.param("sleep 300 &", "still has its output open after 2 s; redirect", id="output left open"),
+    ],
+)
+async def test_a_hook_that_does_not_end_is_stopped_with_all_that_it_started(
+    one: System, instance: str, script: str, said: str
+) -> None:
+    sent = await send(one, timed(hooks(AfterInstall=script), 2), instance=instance)
+    end = await sent.end()
+    assert (end.error_code, said in end.message) == ("ScriptTimedOut", True), end
+    mark = f"DEPLOYMENT_ID={sent.command.deployment_id}\0".encode()
+
+    def is_left(path: Path) -> bool:
+        with contextlib.suppress(OSError):
+            return mark in path.read_bytes()
+        return False
+
+    await eventually(lambda: not any(map(is_left, Path("/proc").glob("[0-9]*/environ"))), "what it started is gone")
+
+
+async def test_the_deployment_decides_about_existing_files_unless_the_appspec_does(one: System) -> None:
+    spec = "version: 0.0\nos: linux\nfiles:\n  - source: conf\n    destination: /\n"
+    path = one.folder("i-1") / "root" / "conf"
+    path.parent.mkdir(exist_ok=True)
+    for in_spec, in_command, status, content in (
+        ("", "DISALLOW", "Failed", "mine"),
+        ("file_exists_behavior: RETAIN", "OVERWRITE", "Skipped", "mine"),
+        ("", "OVERWRITE", "Skipped", "deployed"),
+    ):
+        path.write_text("mine")
+        sent = await send(one, {"appspec.yml": spec + in_spec, "conf": "deployed"}, file_exists_behavior=in_command)
+        assert ((await sent.end()).status, path.read_text()) == (status, content)
+
+
+@pytest.mark.slow
+async def test_an_artifact_is_downloaded_once_unless_it_is_damaged_and_five_revisions_are_kept(one: System) -> None:
+    files = hooks(AfterInstall="true # downloaded once")
+    sent = [await send(one, files, group_id="kept")]
+    await sent[0].succeeds()
+    stored = one.data_dir / "artifacts" / sent[0].command.artifact
+    content = stored.read_bytes()
+    stored.unlink()
+    for number in range(REVISIONS_MAX):
+        sent.append(await sent[0].then(model.INSTALL, deployment_id=f"kept-{number}"))
+        await sent[-1].succeeds()
+    kept = one.folder("i-1") / "revisions" / "kept"
+    assert sorted(each.name for each in kept.iterdir()) == [each.command.deployment_id for each in sent[1:]]
+    next(kept.glob("*/*.tar.gz")).write_bytes(b"damaged")
+    end = await (await sent[0].then(model.INSTALL, deployment_id="kept-gone")).end()
+    assert (end.lifecycle_event, end.error_code, "404" in end.message) == ("DownloadBundle", "UnknownError", True)
+    stored.write_bytes(content)
+    await (await sent[0].then(model.INSTALL, deployment_id="kept-again")).succeeds()
+
+
+async def test_a_download_is_repeated_while_the_gateway_is_busy(one: System, monkeypatch: pytest.MonkeyPatch) -> None:
+    asked: list[None] = []
+    answer = routes._Download.__call__
+
+    async def busy_at_first(self: Any, *arguments: Any) -> None:
+        asked.append(None)
+        monkeypatch.setattr(routes, "DOWNLOAD_WAIT_S", 0.0 if len(asked) < 3 else 10.0)
+        await answer(self, *arguments)
+
+    monkeypatch.setattr(routes._Download, "__call__", busy_at_first)
+    await (await send(one, hooks(AfterInstall="true # busy"))).succeeds()
+    assert len(asked) == 3
+
+
+@either
+async def test_commands_run_one_at_a_time_have_heartbeats_and_can_be_stopped(one: System, instance: str) -> None:
+    running = await send(one, timed(hooks(AfterInstall=HANGS)), instance=instance, heartbeat_ms=100)
+    script = await running.script()
+    stopped, last = [await send(one, hooks(AfterInstall="true"), instance=instance, heartbeat_ms=100) for _ in "12"]
+    for sent, waits_for in ((running, ""), (stopped, running.command.deployment_id)):
+
+        async def has_heartbeats(sent: Sent = sent, waits_for: str = waits_for) -> bool:
+            return [each.waits_for for each in await sent.reports() if each.step is None][:2] == [waits_for] * 2
+
+        await eventually(has_heartbeats, "two heartbeats")
+    await stopped.then(())
+    assert [(each.lifecycle_event, each.status) for each in await stopped.steps()] == [("ApplicationStop", "Failed")]
+    assert lives(script)
+    assert not any(each.step for each in await last.reports())
+    await running.then(())
+    assert (await running.end()).message == "the deployment was stopped"
+    assert not lives(script)
+    await last.succeeds()
+
+
+@either
+@pytest.mark.parametrize("victims", ["agent", "child", "agent child", "terminated"])
+async def test_whatever_process_of_the_agent_ends_its_script_ends_and_the_failure_is_reported(
+    one: System, instance: str, victims: str
+) -> None:
+    sent = await send(one, timed(hooks(ApplicationStart=HANGS)), instance=instance)
+    child = script = await sent.script()
+    await one.eventually(
+        DeploymentStepReported,
+        lambda each: each.command_id == sent.command.command_id and "ApplicationStart" in repr(each.step),
+    )
+    while parent_of(child) != one.agents[instance].pid:
+        child = parent_of(child)
+    if victims == "agent child":
+        one.agents[instance].send_signal(signal.SIGSTOP)  # or it would notice the end of its child
+    if "child" in victims:
+        os.kill(child, signal.SIGKILL)
+    if victims != "child":
+        await one.kill_agent(instance, signal.SIGTERM if victims == "terminated" else signal.SIGKILL)
+    await eventually(lambda: not lives(script) and not lives(child), "the script has ended")
+    if victims != "child":
+        await one.start_agent(instance, "sandboxed" if instance == "s-1" else "production", local=instance == "s-1")
+    end = await sent.end()
+    assert (end.lifecycle_event, end.status, end.error_code) == ("ApplicationStart", "Failed", "UnknownError")
+    assert ("ended with code -9" if victims == "child" else "agent restart") in end.message
+    await (await send(one, hooks(AfterInstall="true"), instance=instance)).succeeds()
+    assert await sent.script() == script, "the command does not run again"
+
+
+async def test_no_report_is_lost_while_the_gateway_is_away_and_the_agent_is_killed(one: System) -> None:
+    sent = await send(one, timed(hooks(AfterInstall=WAITS)))
+    await sent.script()
+    await one.gateway.close()
+    try:
+        (sent.root / f"{sent.command.deployment_id}.go").touch()
+        await eventually(lambda: f'ended", "command": "{key_of(sent)}"' in one.log("i-1"), "the command has ended")
+        await one.kill_agent("i-1")
+    finally:
+        await one.gateway.open()
+    await one.start_agent("i-1")
+    assert [each.lifecycle_event for each in await sent.steps() if each.status != "Failed"] == list(model.INSTALL)
+
+
+def key_of(sent: Sent) -> str:
+    return f"{sent.command.group_id}/{sent.command.command_id}"
+
+
+PLAYBOOK = """\
+- hosts: all
+  gather_facts: false
+  tasks:
+    - ansible.builtin.copy:
+        content: "{{ greeting }} {{ workers + 1 }} {{ names | length }} {{ lookup('file', 'note') }} {{ lookup('pipe', 'id -u') }}"
+        dest: "{{ target | default(lookup('env', 'INSTANCE_ROOT')) }}/from-ansible"
+"""
+ANSIBLE = """\
+version: 0.0
+os: linux
+hooks:
+  AfterInstall:
+    - ansible: setup/site.yml
+      variables:
+        greeting: "it's: here"
+        workers: 7
+        names:
+          - a
+          - b
+"""
+ANSIBLE_FILES = {"appspec.yml": ANSIBLE, "setup/site.yml": PLAYBOOK, "setup/files/note": "noted"}
+
+
+@either
+async def test_a_playbook_runs_on_the_instance_with_its_files_and_variables(one: System, instance: str) -> None:
+    sent = await send(one, ANSIBLE_FILES, instance=instance)
+    await sent.succeeds()
+    assert (sent.root / "from-ansible").read_text() == f"it's: here 8 2 noted {os.geteuid()}"
+    assert "[WARNING]" not in (await sent.steps())[4].log_tail
+
+
+async def test_a_playbook_runs_as_another_user(one: System) -> None:
+    if os.geteuid() != 0:
+        missing("scripts run as another user only where the agent is root")
+    with tempfile.TemporaryDirectory(prefix="sixfold-ansible-test-") as folder:
+        os.chmod(folder, 0o777)
+        spec = f"{ANSIBLE}        target: {folder}\n      runas: nobody\n"
+        await (await send(one, {**ANSIBLE_FILES, "appspec.yml": spec})).succeeds()
+        assert (Path(folder) / "from-ansible").owner() == "nobody"
+
+
+async def test_a_playbook_for_other_hosts_fails_instead_of_doing_nothing(one: System) -> None:
+    files = {**ANSIBLE_FILES, "setup/site.yml": PLAYBOOK.replace("hosts: all", "hosts: web")}
+    end = await (await send(one, files)).end()
+    assert (end.error_code, end.script) == ("ScriptFailed", "setup/site.yml")
+    assert "Could not match supplied host pattern" in end.log_tail
+
+
+async def test_an_agent_that_cannot_start_says_why(one: System) -> None:
+    command = [sys.executable, "-m", "sixfold_functions.deploy.agent", "--instance=i-1", f"--gateway={one.url}"]
+    command += [f"--folder={one.folder('i-1')}", "--credential=unused"]
+    for key, said in (
+        (signed_command.ensure(one.data_dir), f"error: another agent (pid {one.agents['i-1'].pid}) uses "),
+        ("gone.pub", "error: found no public key in gone.pub"),
+    ):
+        done = await asyncio.to_thread(
+            subprocess.run, [*command, f"--public-key={key}"], capture_output=True, text=True
+        )
+        assert (done.returncode, done.stderr.startswith(said)) == (1, True), done.stderr
+
+
+@pytest.mark.parametrize(
+    ("module", "allowed"),
+    [
+        ("__main__", "sixfold_functions"),
+        (
+            "runner",
+            "sixfold_functions sixfold sixfold_events cryptography cronsim fastavro msgspec typing_extensions yaml",
+        ),
+    ],
+)
+async def test_the_agent_waits_with_the_standard_library_alone_and_its_child_imports_little(
+    module: str, allowed: str
+) -> None:
+    code = f"import sys; old = {{*sys.modules}}; import sixfold_functions.deploy.agent.{module}; print(*{{*sys.modules}} - old)"
+    loaded = (await asyncio.to_thread(subprocess.check_output, [sys.executable, "-c", code], text=True)).split()
+    others = {name.partition(".")[0] for name in loaded} - sys.stdlib_module_names - {*allowed.split()}
+    assert not {name for name in others if not name.startswith(("_", "cython"))}
+    assert not [name for name in loaded if name.startswith(("sixfold.bus", "sixfold.gateway", "sqlite3"))]
+    assert module == "runner" or not {"asyncio", "ssl", "logging", "dataclasses"} & {*loaded}
