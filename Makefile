@@ -20,7 +20,7 @@ STAMP := $(VENV)/.installed
 # For every Python and platform at once.
 LOCK := $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --generate-hashes --no-annotate --custom-compile-command 'make lock' pyproject.toml
 
-.PHONY: help setup lock demo test test-all lint types imports bench bench-runtime bench-runtime-soak bench-soak bench-volume bench-kms size compare simulate fuzz faults docs clean
+.PHONY: help setup lock demo test test-all lint types imports bench bench-runtime bench-runtime-soak bench-soak bench-volume bench-kms bench-deploy size compare simulate fuzz faults docs clean
 
 help: ## Show this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 20
@@ -78,6 +78,9 @@ bench-kms: $(STAMP) ## Measure key management beside moto's server, over signed 
 
 bench-volume: $(STAMP) ## Measure the quorum volume beside etcd and MariaDB on a real Kafka (20 minutes; docs/benchmarks.md)
 	$(BIN)/python -m bench.volume
+
+bench-deploy: $(STAMP) ## Measure releases under load, deployments a minute, a large fleet, and crashes (25 minutes; docs/benchmarks.md)
+	$(BIN)/python -m bench.deploy
 
 size: $(STAMP) ## Measure memory and processor time of an idle system, its start, and the command line (3 minutes)
 	$(BIN)/python -m bench.size $(ONLY)

@@ -66,7 +66,7 @@ def answers(tree: Tree) -> dict[str, str]:
     found = {}
     for instance in INSTANCES:
         state = tree.data_dir / "deploy" / "instances" / instance / "root" / "run" / "web.json"
-        url = f"http://127.0.0.1:{json.loads(state.read_text())['port']}/version"
+        url = f"{json.loads(state.read_text())['url']}/version"
         found[instance] = httpx.get(url, trust_env=False, timeout=10).json()["revision"]
     return found
 

@@ -167,7 +167,7 @@ class DeploymentChanged(Event, topic="deploy.status", key="deployment_id"):
     """CodeDeploy's code for the reason of a failure or stop, for example `HEALTH_CONSTRAINTS`."""
     rollback_id: str = ""
     """The deployment that rolls this one back; empty if there is none."""
-    targets: dict[str, int] = {}
+    targets: dict[str, int] = msgspec.field(default_factory=dict)
     """Number of instances by their status. Empty until the deployment has begun."""
     blue_green: bool = False
     artifact: str = ""
@@ -190,7 +190,7 @@ class DeploymentTargetChanged(Event, topic="deploy.targets", key="deployment_id"
     """Why the instance failed, was skipped or waits."""
     label: str = ""
     """With `Pending`: `Blue` for an original instance of a blue/green deployment, `Green` for a replacement."""
-    planned: list[str] = []
+    planned: list[str] = msgspec.field(default_factory=list)
     """With `Pending`: the instance's lifecycle events, in order."""
     step: Step | None = None
 

@@ -60,7 +60,7 @@ class History:
     def newest_first(self, group_id: str = "") -> list[DeploymentChanged]:
         """Returns the deployments of a group, or of all groups."""
         found = self._groups.get(group_id, {}) if group_id else self.deployments
-        return sorted(reversed(found.values()), key=lambda each: -each.created_at_ms)
+        return sorted(found.values(), key=lambda each: each.created_at_ms)[::-1]
 
     def get(self, deployment_id: str) -> DeploymentChanged:
         """Returns a deployment. Raises UsageError if there is none with this id."""

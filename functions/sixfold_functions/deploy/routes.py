@@ -23,6 +23,7 @@ from sixfold.process import Process
 from sixfold_events.types.deploy import AgentSeen, DeploymentStepReported, Step
 from sixfold_functions.deploy import model, registration
 from sixfold_functions.deploy.agent import messages
+from sixfold_functions.deploy.api import service as api
 from sixfold_functions.deploy.command_queue import AgentCommandQueue
 from sixfold_functions.iam.client import has_profile
 
@@ -38,10 +39,11 @@ _SOURCE = "/gateway/deploy"
 
 
 def routes(gateway: Gateway) -> Sequence[Route]:
-    """Returns the routes. The consumer of `deploy.commands` starts and stops with the gateway."""
+    """Returns the routes, and adds CodeDeploy's API. The consumer of `deploy.commands` starts and stops with the gateway."""
     agents = _Agents(gateway.process)
     gateway.on_start.append(agents.hub.start)
     gateway.on_stop.append(agents.hub.stop)
+    api.register(gateway)
     return (
         Route(path="/deploy/agents/{instance}/commands", endpoint=agents.commands, allow=("agent",)),
         Route(

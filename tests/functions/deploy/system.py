@@ -209,7 +209,7 @@ class System:
 
     def answers(self, instance: str) -> dict[str, str]:
         state = json.loads((self.folder(instance) / "root" / "run" / "web.json").read_text())
-        answer = httpx.get(f"http://127.0.0.1:{state['port']}/version", trust_env=False, timeout=10)
+        answer = httpx.get(f"{state['url']}/version", trust_env=False, timeout=10)
         return dict(answer.json())
 
 

@@ -63,7 +63,7 @@ async def test_an_agent_refuses_forged_and_repeated_commands(payroll: System) ->
 
 
 async def test_whoever_listens_where_the_gateway_was_gets_no_secret_of_an_instance(tmp_path: Path) -> None:
-    credential, _ = registration.register(tmp_path, "i-1", "staging")
+    credential = registration.credential_of(tmp_path, "i-1")
     heard: list[bytes] = []
 
     async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -73,15 +73,9 @@ async def test_whoever_listens_where_the_gateway_was_gets_no_secret_of_an_instan
 
     async with await asyncio.start_server(refuse, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
-        connection = Connection(
-            Settings(
-                instance="i-1", group="staging", folder=tmp_path, credential=credential, public_key=tmp_path,
-                gateway=f"http://127.0.0.1:{port}",
-            )
-        )  # fmt: skip
+        connection = Connection(Settings("i-1", f"http://127.0.0.1:{port}", str(tmp_path), str(credential), ""))
         with pytest.raises(UnreachableError):
-            await connection.commands(-1, 0)
-        await connection.close()
+            await asyncio.to_thread(connection.commands, -1, 0)
     assert b"Credential=agent-i-1/" in heard[0]
     assert credential.read_bytes().strip() not in heard[0]
 

@@ -1,0 +1,65 @@
+"""`python -m bench.deploy`: each result beside its bar; the last line is one JSON object. The exit code is 1 if a request
+failed or a promise broke."""
+
+from __future__ import annotations
+
+import json
+import resource
+import sys
+
+import uvloop
+
+from bench.deploy import fleets, releases
+from bench.runtime import scale
+from bench.volume.bars import Bar
+
+FAULTS = (
+    *("failed_requests", "failed_by_haproxy", "not_handled_once", "failed_beside_dead_instance", "handled_twice"),
+    *("fleet_not_succeeded", "kills_without_reason", "half_installed_in_traffic"),
+)
+"""Results that must be 0 on every machine."""
+BARS = {
+    **dict.fromkeys(FAULTS, Bar("<=", 0)),
+    "requests": Bar(">=", 200_000),
+    "deployments_per_min": Bar(">=", 950),
+    "vs_68fa6ff": Bar(">=", 8),
+    "gateway_mb": Bar("<", 250),
+    "agent_mb": Bar("<=", 12),
+    "agent_cpu_percent": Bar("<=", 0.1),
+}
+
+
+async def main() -> int:
+    """Measures and prints. Returns the exit code."""
+    size, found = scale.from_environment(), dict[str, float]()
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+
+    def scaled(usual: int) -> int:
+        return size.records(usual, multiple=1)
+
+    def note(results: dict[str, float]) -> None:
+        found.update(results)
+        for name, value in results.items():
+            bar = BARS.get(name)
+            verdict = "" if bar is None else "holds" if bar.holds(value) else "MISSED"
+            print(f"{name:28} {value:>10,.6g}   {bar or ''!s:10} {verdict}".rstrip(), flush=True)
+
+    if size.wants("failed_requests"):
+        note(await releases.under_load(scaled(20), scaled(200_000)))
+    if size.wants("deployments_per_min", "vs_68fa6ff"):
+        note(await fleets.rate(scaled(200), scaled(60)))
+    if size.wants("vs_68fa6ff"):
+        earlier = await fleets.earlier_rate(scaled(200), scaled(60))
+        note({"68fa6ff_per_min": earlier, "vs_68fa6ff": found["deployments_per_min"] / earlier})
+    if size.wants("gateway_mb"):
+        note(await fleets.large_fleet(scaled(1000)))
+    if size.wants("agent_mb", "agent_cpu_percent"):
+        note(await fleets.idle_agent(scaled(75)))
+    if size.wants("kills"):
+        note(await releases.crashes(scaled(50), seed=1))
+    print(json.dumps({name: round(value, 3) for name, value in found.items()}))
+    return int(any(found.get(name) for name in FAULTS))
+
+
+if __name__ == "__main__":
+    sys.exit(uvloop.run(main()))

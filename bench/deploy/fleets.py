@@ -1,0 +1,245 @@
+"""Deployments a minute, one deployment to a thousand instances, and the cost of an agent that waits.
+
+A simulated agent speaks the agents' protocol. It downloads the artifact and checks its digest, and sends each report in
+a request of its own. It runs no script.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import hashlib
+import json
+import random
+import sys
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+from bench.compare.__main__ import checkout
+from bench.deploy.system import Connection, System, memory_mb, running
+from bench.runtime.sides import SideError
+from sixfold.files import content_store, credentials
+from sixfold_functions.deploy import model, registration, signed_command
+from sixfold_functions.deploy.revision import bundle
+
+CALLERS = 32
+"""Clients of the API, each with one deployment at a time."""
+COMMANDS = 4
+"""`sixfold deploy create` processes of the earlier build at a time; enough to use all processors."""
+BEFORE = "68fa6ff"
+_WITH_WORK = ("DownloadBundle", "Install")
+
+
+class Agent:
+    """A simulated agent."""
+
+    def __init__(self, system: System, name: str, fleet: str) -> None:
+        self.name, self.fleet, self.downloads = name, fleet, 0
+        self.connected = asyncio.Event()
+        credential = registration.credential_of(system.data_dir, name, fleet)
+        key = credentials.signing_key(credential, kind=registration.KIND, name=name)
+        self._connection = Connection(system.port, key)
+        self._headers: dict[str, str] = {}
+        self._query = ""
+
+    async def run(self) -> None:
+        """Polls for commands and answers them until it is cancelled."""
+        after = -1
+        with contextlib.closing(self._connection):
+            while True:
+                query = f"after={after}{self._query}&wait={25 if self.connected.is_set() else 0}"
+                found = json.loads(await self._ask("GET", f"/deploy/agents/{self.name}/commands?{query}"))
+                self.connected.set()
+                for envelope in found["commands"]:
+                    after = envelope["position"]
+                    await self._obey(json.loads(base64.b64decode(envelope["payload"])))
+
+    async def _obey(self, command: dict[str, Any]) -> None:
+        for name in command.get("events", model.INSTALL):
+            if name in _WITH_WORK:
+                await self._report(command, name, "InProgress")
+            if name == "DownloadBundle":
+                path = f"/deploy/artifacts/{command['artifact']}"
+                while not (data := await self._ask("GET", path)):
+                    await self._report(command, "", "Heartbeat")
+                self.downloads += hashlib.sha256(data).hexdigest() == command["artifact"]
+            await self._report(command, name, "Succeeded" if name in _WITH_WORK else "Skipped")
+
+    async def _report(self, command: dict[str, Any], name: str, status: str) -> None:
+        report = {"lifecycle_event": name, "status": status, "budget_ms": 600_000}
+        body = self._body(command, {**report, "deployment_id": command["deployment_id"]})
+        await self._ask("POST", f"/deploy/agents/{self.name}/reports", json.dumps(body).encode())
+
+    def _body(self, command: dict[str, Any], report: dict[str, Any]) -> object:
+        return [{**report, "group_id": command["group_id"], "command_id": command["command_id"]}]
+
+    async def _ask(self, method: str, target: str, body: bytes = b"") -> bytes:
+        """Returns the answer; empty if a download must wait. Repeats a request that found its connection closed."""
+        try:
+            status, answer = await self._connection.ask(method, target, body, self._headers)
+        except (OSError, EOFError):
+            status, answer = await self._connection.ask(method, target, body, self._headers)
+        if status >= 300 and not (status == 503 and "/artifacts/" in target):
+            raise SideError(f"{self.name}: {method} {target}: {status} {answer[:300]!r}")
+        return b"" if status == 503 else answer
+
+
+class EarlierAgent(Agent):
+    """The same for the build `BEFORE`, whose agents name their group and send their token."""
+
+    def __init__(self, system: System, name: str, fleet: str) -> None:
+        super().__init__(system, name, fleet)
+        token = credentials.token(registration.credential_of(system.data_dir, name))
+        self._connection, self._headers = Connection(system.port), {"authorization": f"Bearer {token}"}
+        self._query = f"&group={fleet}"
+
+    def _body(self, command: dict[str, Any], report: dict[str, Any]) -> object:
+        report_id = f"{command['command_id']}/{report['lifecycle_event']}/{report['status']}"
+        return {**report, "group": self.fleet, "report_id": report_id}
+
+
+@contextlib.asynccontextmanager
+async def connected(agents: list[Agent]) -> AsyncIterator[None]:
+    """Runs agents. They start one after the other, as machines do."""
+    async with asyncio.TaskGroup() as group:
+        tasks = []
+        for agent in agents:
+            tasks.append(group.create_task(agent.run()))
+            await agent.connected.wait()
+        yield
+        for task in tasks:
+            task.cancel()
+
+
+def revision_in(folder: Path, size_bytes: int) -> Path:
+    """Writes a revision with one file that cannot be compressed."""
+    folder.mkdir()
+    (folder / "data").write_bytes(random.Random(1).randbytes(size_bytes))
+    (folder / "appspec.yml").write_text("version: 0.0\nos: linux\nfiles:\n  - {source: data, destination: /srv}\n")
+    return folder
+
+
+async def stored(system: System, folder: Path) -> str:
+    """Puts a revision into the system's store, and returns its digest."""
+    packed = folder.with_suffix(".tar.gz")
+    bundle.pack(folder, packed)
+    return await content_store.FolderObjects(system.data_dir / "artifacts").put(packed)
+
+
+async def _per_minute(
+    groups: list[str], callers: int, seconds: float, deploy: Callable[[int, str], Awaitable[None]]
+) -> float:
+    """Lets `callers` deploy to their share of the groups by turns. Returns how many calls ended in a minute."""
+    begun_s, count = time.monotonic(), 0
+
+    async def call(number: int) -> None:
+        nonlocal count
+        own, turn = groups[number::callers], 0
+        while own and time.monotonic() < begun_s + seconds:
+            await deploy(number, own[turn % len(own)])
+            turn, count = turn + 1, count + 1
+
+    await asyncio.gather(*map(call, range(callers)))
+    return count / (time.monotonic() - begun_s) * 60
+
+
+async def _create_groups(system: System, groups: list[str]) -> None:
+    """Creates groups for the fleets of their names, as a user of the API does."""
+    import boto3
+
+    token = credentials.token(credentials.bootstrap(system.data_dir))
+    keys = {"aws_access_key_id": "bootstrap", "aws_secret_access_key": token, "region_name": "us-east-1"}
+    iam = boto3.client("iam", endpoint_url=f"http://127.0.0.1:{system.port}", **keys)
+    trust = {"Effect": "Allow", "Principal": {"Service": "codedeploy.amazonaws.com"}, "Action": "sts:AssumeRole"}
+    document = json.dumps({"Version": "2012-10-17", "Statement": [trust]})
+    role = (await asyncio.to_thread(iam.create_role, RoleName="deploy", AssumeRolePolicyDocument=document))["Role"]
+    api = system.api()
+    await api.call("CreateApplication", applicationName="web")
+    for group in groups:
+        names = {"applicationName": "web", "deploymentGroupName": group}
+        await api.call("CreateDeploymentGroup", **names, serviceRoleArn=role["Arn"], autoScalingGroups=[group])
+    api.connection.close()
+
+
+async def rate(count: int, seconds: float) -> dict[str, float]:
+    """Measures deployments to one instance each, from `CreateDeployment` until `GetDeployment` says `Succeeded`."""
+    groups = [f"g-{number}" for number in range(count)]
+    async with running() as system, connected([Agent(system, f"sim-{each}", each) for each in groups]):
+        artifact = await stored(system, revision_in(system.data_dir / "revision", 10_000))
+        await _create_groups(system, groups)
+        apis = [system.api() for _ in range(CALLERS)]
+
+        async def deploy(number: int, group: str) -> None:
+            info = await apis[number].ended(await apis[number].create("web", group, artifact))
+            if info["status"] != "Succeeded":
+                raise SideError(f"a deployment did not succeed: {info}")
+
+        found = await _per_minute(groups, CALLERS, seconds, deploy)
+        for api in apis:
+            api.connection.close()
+        return {"deployments_per_min": found}
+
+
+async def earlier_rate(count: int, seconds: float) -> float:
+    """Measures the same for the build `BEFORE`. It has no API, so its command line asks."""
+    python = str(await asyncio.to_thread(checkout, BEFORE) / ".venv" / "bin" / "python")
+    groups = [f"g-{number}" for number in range(count)]
+    async with running(python) as system, connected([EarlierAgent(system, f"sim-{each}", each) for each in groups]):
+        create = ("deploy", "create", "--wait", "--application", "web", "--directory")
+        folder = str(revision_in(system.data_dir / "revision", 10_000))
+        return await _per_minute(
+            groups, COMMANDS, seconds, lambda _, group: system.run(*create, folder, "--group", group)
+        )
+
+
+async def large_fleet(count: int) -> dict[str, float]:
+    """Deploys a revision of 1 MB to `count` instances at once."""
+    async with running() as system:
+        agents = [Agent(system, f"sim-{number}", "large") for number in range(count)]
+        async with connected(agents):
+            artifact = await stored(system, revision_in(system.data_dir / "revision", 1_000_000))
+            await _create_groups(system, ["large"])
+            api, gateway, begun_s = system.api(), (await system.pids())["gateway"], time.monotonic()
+            name = await api.create("web", "large", artifact, deploymentConfigName="CodeDeployDefault.AllAtOnce")
+            info = await api.ended(name, every_s=1.0)
+            api.connection.close()
+            return {
+                "fleet_s": time.monotonic() - begun_s,
+                "fleet_not_succeeded": count - info["deploymentOverview"]["Succeeded"],
+                "fleet_downloads_each": max(each.downloads for each in agents),
+                "gateway_mb": memory_mb(gateway, "VmHWM"),
+            }
+
+
+async def idle_agent(seconds: float) -> dict[str, float]:
+    """Measures a real agent, started as on a machine of its own, that waits after one deployment."""
+    async with running() as system:
+        credential = (await system.run("deploy", "register", "idle", "--fleet", "idle"))["credential"]
+        agent = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-m", "sixfold_functions.deploy.agent", "--instance", "idle", "--credential", credential),
+            *("--gateway", f"http://127.0.0.1:{system.port}", "--folder", str(system.data_dir / "idle")),
+            *("--public-key", str(signed_command.ensure(system.data_dir))),
+            stdout=asyncio.subprocess.DEVNULL,
+            stderr=asyncio.subprocess.DEVNULL,
+        )
+
+        def cpu_s() -> float:
+            return (
+                sum(int(each.read_text().split()[0]) for each in Path(f"/proc/{agent.pid}/task").glob("*/schedstat"))
+                / 1e9
+            )
+
+        try:
+            folder = str(revision_in(system.data_dir / "revision", 10_000))
+            await system.run(
+                "deploy", "create", "--wait", "--application", "web", "--group", "idle", "--directory", folder
+            )
+            before_s = cpu_s()
+            await asyncio.sleep(seconds)
+            return {"agent_mb": memory_mb(agent.pid, "Pss"), "agent_cpu_percent": (cpu_s() - before_s) / seconds * 100}
+        finally:
+            agent.terminate()
+            await agent.wait()
