@@ -54,6 +54,8 @@ class Cloud:
     system: System
     loop: BlockingPortal
     account: Account
+    web_port: int
+    """A port that is free on all addresses but 127.0.0.1."""
 
     def __post_init__(self) -> None:
         self.api, self.iam, self.cloudwatch = (
@@ -106,7 +108,7 @@ class Cloud:
 
         def look() -> Json:
             info: Json = self.api.get_deployment(deploymentId=deployment_id)["deploymentInfo"]
-            assert info["status"] in statuses or info["status"] not in model.ENDED, info
+            assert info["status"] in statuses or info["status"] not in model.ENDED, info["deploymentStatusMessages"]
             return info if info["status"] in statuses else {}
 
         return self.until(look, f"{deployment_id} is {' or '.join(statuses)}")
@@ -131,18 +133,30 @@ class _Store(http.server.BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(packed.getvalue())
 
+    do_OPTIONS = do_GET  # noqa: N815 (HAProxy's health check)
+
     def log_message(self, format: str, *args: Any) -> None:  # noqa: A002
         pass
 
 
 @contextlib.contextmanager
+def serving(address: str, port: int) -> Iterator[int]:
+    """Serves the sample, which also answers health checks. Yields the port."""
+    with http.server.ThreadingHTTPServer((address, port), _Store) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield server.server_port
+        finally:
+            server.shutdown()
+
+
+@contextlib.contextmanager
 def running_cloud(data_dir: Path) -> Iterator[Cloud]:
     with contextlib.ExitStack() as stack:
-        store = stack.enter_context(http.server.ThreadingHTTPServer(("127.0.0.1", 0), _Store))
-        threading.Thread(target=store.serve_forever, daemon=True).start()
-        stack.callback(store.shutdown)
+        port = stack.enter_context(serving("127.0.0.1", 0))
         patch = stack.enter_context(pytest.MonkeyPatch.context())
-        patch.setenv(sources.S3_ENDPOINT, f"http://127.0.0.1:{store.server_port}")
+        patch.setenv(sources.S3_ENDPOINT, f"http://127.0.0.1:{port}")
         loop = stack.enter_context(start_blocking_portal())
         system = stack.enter_context(loop.wrap_async_context_manager(running_system(data_dir, identity)))
-        yield Cloud(system, loop, Account(system.url, credentials.token(credentials.bootstrap(data_dir))))
+        account = Account(system.url, credentials.token(credentials.bootstrap(data_dir)))
+        yield Cloud(system, loop, account, port)

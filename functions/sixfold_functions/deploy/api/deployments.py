@@ -355,7 +355,7 @@ async def _targets(request: Request) -> dict[str, client.Target]:
 
 async def _summaries(request: Request, ids: Sequence[str]) -> list[Result]:
     """Returns the targets among `ids`, which are names or ARNs, as `InstanceTarget` and `InstanceSummary` in one."""
-    found = []
+    found: list[Result] = []
     for name, target in (await _targets(request)).items():
         arn = request.known.all("instance").get(name, {}).get("instanceArn") or arn_of("instance", name)
         if name in ids or arn in ids:

@@ -16,6 +16,7 @@ from sixfold_functions.deploy import catalog, registration
 from sixfold_functions.deploy.api import tags
 from sixfold_functions.deploy.api.request import SHOWN_CHARS_MAX, Operation, Request, Result, arn_of, at_most
 from sixfold_functions.deploy.catalog import Document
+from sixfold_functions.iam import client as iam
 
 INSTANCES_MAX = 10_000
 TAGS_MAX = 10
@@ -27,14 +28,18 @@ _IDENTITIES: Mapping[str, tuple[str, str, str]] = {
     "iamUserArn": (
         "IamUserArn",
         r"arn:aws:iam::\d{12}:user/\S{1,600}",
-        ("the request included an IAM user ARN that has already been used to register an instance. Include either a "
-        "different IAM user ARN or IAM session ARN in the request, and then try again."),
+        (
+            "the request included an IAM user ARN that has already been used to register an instance. Include either a "
+            "different IAM user ARN or IAM session ARN in the request, and then try again."
+        ),
     ),
     "iamSessionArn": (
         "IamSessionArn",
         r"arn:aws:sts::\d{12}:(assumed-role|federated-user)/\S{1,600}",
-        ("the request included an IAM session ARN that has already been used to register a different instance. Include "
-        "either a different IAM session ARN or IAM user ARN in the request, and then try again."),
+        (
+            "the request included an IAM session ARN that has already been used to register a different instance. Include "
+            "either a different IAM session ARN or IAM user ARN in the request, and then try again."
+        ),
     ),
 }
 """For each member that names an identity: its name in error codes, its form, and AWS's text if it is taken."""
@@ -94,9 +99,13 @@ def _identity_member(given: Result) -> str:
 
 
 async def _deregister(request: Request) -> Result:
-    await _allowed(request, request.given["instanceName"])
+    name = request.given["instanceName"]
+    if fleet := (await _allowed(request, name) or {}).get("launchedFor"):  # nobody would ever end it
+        message = f"Sixfold started {name} for the fleet {fleet}; end it with `sixfold deploy fleet`"
+        raise AwsError("InvalidInstanceNameException", message)
     await request.commit()
-    await registration.deregister(request.process, request.given["instanceName"])
+    await iam.disassociate_profile(request.process, [name])  # a later instance of this name must not get the role
+    await registration.deregister(request.process, name)
     return {}
 
 

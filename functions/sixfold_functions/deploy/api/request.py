@@ -162,7 +162,7 @@ class Request:
             for name, value in {**self.given, **(noted or {})}.items()
             if not name.lower().endswith("description")
         }
-        error = refusal and iam.IamApiError(refusal.code, refusal.message)
+        error = None if refusal is None else iam.IamApiError(refusal.code, refusal.message)
         try:
             await self._recorder.of_session(self.call, self.session, refusal=error, parameters=parameters)
         except iam.IamApiError as failure:

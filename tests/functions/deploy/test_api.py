@@ -1,0 +1,397 @@
+"""CodeDeploy's API where AWS's recorded answers are silent: permissions, limits, queues, blue/green, and other clients."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import contextlib
+import json
+import os
+import re
+import socket
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import httpx
+import msgspec
+import pytest
+from bench.runtime import environments
+from botocore import xform_name
+from botocore.exceptions import ClientError
+from tests import conftest
+from tests.clients import peers
+from tests.clients.cases import REGION
+from tests.functions.deploy.cloud import SAMPLE, Cloud, Json, refusal, running_cloud, serving, unique
+from tests.functions.deploy.system import hooks
+from tests.support.pages import ROOT, Page
+from tests.support.waiting import passed
+
+from sixfold.files import credentials
+from sixfold.gateway import Gateway
+from sixfold.gateway.aws import endpoint
+from sixfold.gateway.aws import service as models
+from sixfold_events.types.iam import IamCallRecorded
+from sixfold_functions.deploy import catalog, registration
+from sixfold_functions.deploy.api import revisions, service
+from sixfold_functions.deploy.revision import sources
+from sixfold_functions.deploy.traffic import service as haproxy
+from sixfold_functions.deploy.traffic.balancer import Balancer
+
+ARN = "arn:aws:codedeploy:local:000000000000:"
+PAGE = Page(ROOT / "docs" / "services" / "codedeploy-api.md")
+ADDRESSES = ("127.0.8.1", "127.0.8.2")
+TRAFFIC = {"deploymentType": "IN_PLACE", "deploymentOption": "WITH_TRAFFIC_CONTROL"}
+
+
+@pytest.fixture(scope="module")
+def cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cloud]:
+    with running_cloud(tmp_path_factory.mktemp("api") / "data") as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def group(cloud: Cloud) -> dict[str, str]:
+    """A group without instances, for tests that change nothing."""
+    return cloud.group()
+
+
+def stored(cloud: Cloud, names: dict[str, str]) -> Json:
+    found = cloud.loop.call(catalog.read, cloud.system.process).group(*names.values())
+    assert found is not None
+    return found
+
+
+def test_every_operation_exists_and_is_denied_to_a_caller_without_permissions(
+    cloud: Cloud, group: dict[str, str]
+) -> None:
+    """The calls are valid and name things that exist."""
+    model, nobody = models.service("codedeploy"), cloud.caller()
+    assert set(service.CODEDEPLOY) == set(model.operation_names)
+    deployment, (application, name) = cloud.create(group), group.values()
+    values = {
+        **group,
+        "applicationNames": [application],
+        "deploymentGroupNames": [name],
+        "currentDeploymentGroupName": name,
+        "deploymentId": deployment,
+        "deploymentIds": [deployment],
+        "revision": SAMPLE,
+        "revisions": [SAMPLE],
+        **dict.fromkeys(("deploymentConfigName", "instanceName", "instanceId", "targetId", "tokenName"), "a"),
+        **{member: ["a"] for member in ("instanceNames", "instanceIds", "targetIds", "TagKeys")},
+        "tags": [{"Key": "a"}],
+        "Tags": [{"Key": "a"}],
+        "serviceRoleArn": cloud.role,
+        "ResourceArn": f"{ARN}application:{application}",
+    }
+    for operation in model.operation_names:
+        given = {each: values[each] for each in model.operation_model(operation).input_shape.members if each in values}
+        code, message = refusal(getattr(nobody, xform_name(operation)), **given)
+        assert (code, f"perform: codedeploy:{operation} on" in message) == ("AccessDeniedException", True), operation
+    cloud.reached(deployment, "Failed")
+
+
+def test_the_documented_policy_deploys_to_its_group_and_no_more(cloud: Cloud) -> None:
+    """A Deny holds in whatever region the caller signs. A renamed group takes its deployments with it."""
+    own, other = cloud.group(), cloud.group()
+    [text] = [each.text for each in PAGE.blocks if each.kind == "json"]
+    text = text.replace("web/production", "/".join(own.values())).replace(":web", f":{own['applicationName']}")
+    api = cloud.caller(*json.loads(text)["Statement"])
+    created = api.create_deployment(**own, revision=SAMPLE)["deploymentId"]
+    cloud.reached(created, "Failed")
+    assert api.get_deployment(deploymentId=created)["deploymentInfo"]["creator"] == "user"
+    off = {"overrideAlarmConfiguration": {"enabled": False}}
+    assert "codedeploy:UpdateDeploymentGroup" in refusal(api.create_deployment, **own, revision=SAMPLE, **off)[1]
+    assert refusal(api.create_deployment, **other, revision=SAMPLE)[0] == "AccessDeniedException"
+    assert refusal(api.get_deployment, deploymentId=cloud.create(other))[0] == "AccessDeniedException"
+    application, name = own.values()
+    cloud.api.update_deployment_group(
+        applicationName=application, currentDeploymentGroupName=name, newDeploymentGroupName="new"
+    )
+    assert "/new because" in refusal(api.get_deployment, deploymentId=created)[1]
+    deny = {"Effect": "Deny", "Action": "*", "Resource": f"{ARN}application:{application}"}
+    elsewhere = cloud.caller({"Action": "codedeploy:*", "Resource": "*"}, deny, region="eu-north-1")
+    assert "explicit deny" in refusal(elsewhere.delete_application, applicationName=application)[1]
+
+
+def test_a_role_needs_permission_to_be_passed_and_tags_need_their_own(cloud: Cloud, group: dict[str, str]) -> None:
+    """Tags of a resource decide conditions, so creating one is not enough to choose them."""
+    wanted = {**group, "deploymentGroupName": unique("passed"), "serviceRoleArn": cloud.role}
+    create = {"Action": "codedeploy:Create*", "Resource": "*"}
+    assert "iam:PassRole" in refusal(cloud.caller(create).create_deployment_group, **wanted)[1]
+    only = {"StringEquals": {"iam:PassedToService": "codedeploy.amazonaws.com"}}
+    tagged = {"Action": "codedeploy:Get*", "Resource": "*", "Condition": {"StringEquals": {"aws:ResourceTag/a": "b"}}}
+    api = cloud.caller(create, tagged, {"Action": "iam:PassRole", "Resource": "*", "Condition": only})
+    tags = [{"Key": "a", "Value": "b"}]
+    assert "codedeploy:TagResource" in refusal(api.create_deployment_group, **wanted, tags=tags)[1]
+    untrusting = {**wanted, "serviceRoleArn": cloud.new_role({"Service": "ec2.amazonaws.com"})}
+    assert refusal(api.create_deployment_group, **untrusting)[0] == "InvalidRoleException"
+    api.create_deployment_group(**wanted)
+    del wanted["serviceRoleArn"]
+    assert refusal(api.get_deployment_group, **wanted)[0] == "AccessDeniedException"
+    arn = f"{ARN}deploymentgroup:{'/'.join(wanted.values())}"
+    cloud.api.tag_resource(ResourceArn=arn, Tags=[*tags, {"Key": "c"}])
+    cloud.api.untag_resource(ResourceArn=arn, TagKeys=["c"])
+    assert cloud.api.list_tags_for_resource(ResourceArn=arn)["Tags"] == tags
+    assert api.get_deployment_group(**wanted)["deploymentGroupInfo"]["serviceRoleArn"] == cloud.role
+
+
+def test_changes_and_denied_calls_are_recorded_for_the_audit_trail(cloud: Cloud) -> None:
+    """Reads that are allowed are not."""
+    name = unique("audited")
+    cloud.api.create_application(applicationName=name)
+    cloud.api.get_application(applicationName=name)
+    refusal(cloud.api.create_application, applicationName=name)
+    refusal(cloud.caller().get_application, applicationName=name)
+    calls = cloud.loop.call(cloud.system.events, IamCallRecorded)
+    found = [(each.service, each.action, each.error_code) for each in calls if name in each.parameters.values()]
+    assert sorted(found) == [
+        ("codedeploy", "CreateApplication", ""),
+        ("codedeploy", "CreateApplication", "ApplicationAlreadyExistsException"),
+        ("codedeploy", "GetApplication", "AccessDeniedException"),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("operation", "given", "code"),
+    [
+        ("update_deployment_group", {"triggerConfigurations": [{"triggerName": "a"}]}, "InvalidTriggerConfig"),
+        ("update_deployment_group", {"terminationHookEnabled": True}, "InvalidInput"),
+        ("update_deployment_group", {"outdatedInstancesStrategy": "IGNORE"}, "InvalidInput"),
+        ("update_deployment_group", {"ecsServices": [{"serviceName": "a"}]}, "InvalidECSService"),
+        ("update_deployment_group", {"deploymentStyle": TRAFFIC}, "InvalidLoadBalancerInfo"),
+        (
+            "update_deployment_group",
+            {"deploymentStyle": TRAFFIC, "loadBalancerInfo": {"elbInfoList": [{"name": "a"}, {"name": "b"}]}},
+            "InvalidLoadBalancerInfo",
+        ),
+        ("update_deployment_group", {"deploymentStyle": {"deploymentType": "RED"}}, "InvalidDeploymentStyle"),
+        (
+            "update_deployment_group",
+            {"blueGreenDeploymentConfiguration": {"deploymentReadyOption": {"waitTimeInMinutes": 2881}}},
+            "InvalidBlueGreenDeploymentConfiguration",
+        ),
+        (
+            "update_deployment_group",
+            {"deploymentConfigName": "CodeDeployDefault.ECSAllAtOnce"},
+            "InvalidComputePlatform",
+        ),
+        ("update_deployment_group", {"newDeploymentGroupName": "a/b"}, "InvalidDeploymentGroupName"),
+        ("update_deployment_group", {"autoScalingGroups": ["a b"]}, "InvalidAutoScalingGroup"),
+        ("update_deployment_group", {"ec2TagFilters": [{"Value": "a"}]}, "InvalidEC2Tag"),
+        ("update_deployment_group", {"ec2TagSet": {"ec2TagSetList": [[]] * 4}}, "TagSetListLimitExceeded"),
+        ("update_deployment_group", {"ec2TagFilters": [{"Key": "a" * 40_000}]}, "InvalidInput"),
+        ("update_deployment_group", {"alarmConfiguration": {"enabled": True}}, "InvalidAlarmConfig"),
+        ("create_deployment", {"updateOutdatedInstancesOnly": True}, "InvalidUpdateOutdatedInstancesOnlyValue"),
+        ("create_deployment", {"deploymentMode": "RESTART"}, "InvalidInput"),
+        ("create_deployment", {"fileExistsBehavior": "ASK"}, "InvalidFileExistsBehavior"),
+        ("create_deployment", {"targetInstances": {"autoScalingGroups": ["a"]}}, "InvalidTargetInstances"),
+        ("create_deployment", {"deploymentConfigName": "none"}, "DeploymentConfigDoesNotExist"),
+        ("create_deployment", {"revision": {"revisionType": "S3"}}, "InvalidRevision"),
+        ("create_deployment", {"revision": {"revisionType": "String", "string": {"content": "a"}}}, "InvalidRevision"),
+        ("create_deployment", {}, "RevisionRequired"),
+        ("list_deployments", {"nextToken": "é"}, "InvalidNextToken"),
+        ("list_deployments", {"createTimeRange": {"start": 2, "end": 1}}, "InvalidTimeRange"),
+    ],
+    ids=lambda value: str(value)[:50],
+)
+def test_what_cannot_be_done_is_refused_with_its_code(
+    operation: str, given: Json, code: str, cloud: Cloud, group: dict[str, str]
+) -> None:
+    """Nothing is accepted and then ignored."""
+    before, (application, name) = stored(cloud, group), group.values()
+    member = "currentDeploymentGroupName" if operation.startswith("update") else "deploymentGroupName"
+    found = refusal(getattr(cloud.api, operation), applicationName=application, **{member: name}, **given)
+    assert (found[0], stored(cloud, group)) == (f"{code}Exception", before)
+
+
+def test_a_deployment_of_a_pipeline_and_its_group_read_back_and_keep_their_own_settings(cloud: Cloud) -> None:
+    """Its id is not in AWS's form, its group has no role, and its revision can be deployed again."""
+    name = unique("piped")
+    names = {"applicationName": "web", "deploymentGroupName": name}
+    cloud.loop.call(cloud.system.start_agent, name, name)
+    cloud.loop.call(lambda: cloud.system.deploy(f"{name}:1", hooks(AfterInstall="true"), group=name))
+    first = cloud.reached(f"{name}:1", "Succeeded")
+    assert first["revision"]["s3Location"]["bucket"] == sources.OWN_BUCKET
+    info = cloud.api.batch_get_deployment_groups(applicationName="web", deploymentGroupNames=[name, "none"])
+    assert [each["autoScalingGroups"] for each in info["deploymentGroupsInfo"]] == [[{"name": name}]]
+    cloud.api.update_deployment_group(applicationName="web", currentDeploymentGroupName=name, serviceRoleArn=cloud.role)
+    assert stored(cloud, names)["sixfold"] == {"stopOnFailure": True}
+    again = cloud.reached(cloud.api.create_deployment(**names)["deploymentId"], "Succeeded")
+    assert again["revision"] == again["previousRevision"] == first["revision"]
+    used = cloud.api.get_application_revision(applicationName="web", revision=first["revision"])["revisionInfo"]
+    assert (used["deploymentGroups"], used["lastUsedTime"]) == ([name], again["createTime"])
+    for wanted, count in (("include", 1), ("exclude", 0)):
+        assert len(cloud.api.list_application_revisions(applicationName="web", deployed=wanted)["revisions"]) == count
+    for filters, expected in (
+        ({}, [again, first]),
+        ({"includeOnlyStatuses": ["Failed"]}, []),
+        ({"createTimeRange": {"start": again["createTime"]}}, [again]),
+    ):
+        listed = cloud.api.list_deployments(**names, **filters)["deployments"]
+        assert listed == [each["deploymentId"] for each in expected]
+
+
+def test_of_concurrent_calls_one_creates_the_application_and_one_the_deployment(cloud: Cloud) -> None:
+    """The others get the error of a call that comes later."""
+    names, name = cloud.group(silent=True), unique("raced")
+
+    def code_of(operation: str, given: Json) -> str:
+        try:
+            getattr(cloud.api, operation)(**given)
+        except ClientError as error:
+            return str(error.response["Error"]["Code"])
+        return ""
+
+    for operation, given, code in (
+        ("create_application", {"applicationName": name}, "ApplicationAlreadyExistsException"),
+        ("create_deployment", {**names, "revision": SAMPLE}, "DeploymentLimitExceededException"),
+    ):
+        with concurrent.futures.ThreadPoolExecutor(6) as pool:
+            assert sorted(pool.map(code_of, [operation] * 6, [given] * 6)) == ["", *[code] * 5]
+
+
+def test_a_queue_has_one_place_and_the_deletion_of_the_application_ends_its_deployments(cloud: Cloud) -> None:
+    """An expedited deployment takes the place. The metrics count them."""
+    names = cloud.group(silent=True, deploymentQueue={"status": "ENABLED"})
+    running, waiting = cloud.create(names), cloud.create(names)
+    cloud.reached(running, "InProgress")
+    assert cloud.reached(waiting, "Queued")["waitInfo"]["waitingBehindDeploymentId"] == running
+    assert refusal(cloud.api.create_deployment, **names, revision=SAMPLE)[0] == "DeploymentLimitExceededException"
+    assert refusal(cloud.api.list_deployment_targets, deploymentId=waiting)[0] == "DeploymentNotStartedException"
+    urgent = cloud.create(names, priority="EXPEDITED")
+    assert cloud.reached(waiting, "Stopped")["errorInformation"]["code"] == "DEPLOYMENT_PREEMPTED"
+    token = credentials.token(credentials.bootstrap(cloud.system.data_dir))
+    expected = (
+        r'^sixfold_deployments\{status="Queued"\} 1$',
+        r'^sixfold_deployment_instances\{status="InProgress"\} [1-9]',
+        rf'^sixfold_deployment_duration_seconds\{{.*"{names["deploymentGroupName"]}".*\}} [0-9]',
+    )
+    with httpx.Client(headers={"Authorization": f"Bearer {token}"}, trust_env=False, timeout=60) as http:
+        for line in expected:
+            cloud.until(lambda: re.search(line, http.get(f"{cloud.system.url}/metrics").text, re.MULTILINE), line)  # noqa: B023
+    cloud.api.delete_application(applicationName=names["applicationName"])
+    for each in (running, urgent):
+        assert "group was deleted" in cloud.reached(each, "Stopped")["deploymentStatusMessages"][0]
+    assert cloud.loop.call(catalog.read, cloud.system.process).application(names["applicationName"]) is None
+
+
+def test_pages_have_each_item_once_and_the_oldest_revision_makes_room(
+    cloud: Cloud, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """boto3's paginator follows the tokens."""
+    tag, name = unique("many"), unique("app")
+    many = [{**catalog.new_instance(f"{tag}-{number}", "", 0), "tags": [{"Key": tag}]} for number in range(201)]
+    cloud.loop.call(catalog.write, cloud.system.process, *(("instance", each["instanceName"], each) for each in many))
+    pages = cloud.api.get_paginator("list_on_premises_instances").paginate(
+        tagFilters=[{"Key": tag, "Type": "KEY_ONLY"}]
+    )
+    names = sorted(each["instanceName"] for each in many)
+    assert [page["instanceNames"] for page in pages] == [names[:100], names[100:200], names[200:]]
+    monkeypatch.setattr(revisions, "REVISIONS_MAX", 2)
+    cloud.api.create_application(applicationName=name)
+    for commit in "abc":
+        place = {"revisionType": "GitHub", "gitHubLocation": {"repository": "a/b", "commitId": commit}}
+        cloud.api.register_application_revision(applicationName=name, revision=place)
+        for _ in range(2):  # times are rounded to milliseconds
+            cloud.loop.call(passed)
+    found = cloud.api.list_application_revisions(applicationName=name, sortBy="registerTime", sortOrder="descending")
+    assert [each["gitHubLocation"]["commitId"] for each in found["revisions"]] == ["c", "b"]
+
+
+def test_an_instances_address_is_checked_and_its_deregistration_revokes_its_credential(cloud: Cloud) -> None:
+    """Tags leave its fleet as it is."""
+    name, process = unique("host"), cloud.system.process
+    cloud.loop.call(lambda: registration.register(process, name, fleet="own"))
+    add = cloud.api.add_tags_to_on_premises_instances
+    assert refusal(add, instanceNames=[name], tags=[{"Key": "Address", "Value": "a b"}])[0] == "InvalidTagException"
+    eleven = [{"Key": str(each)} for each in range(11)]
+    assert refusal(add, instanceNames=[name], tags=eleven)[0] == "TagLimitExceededException"
+    add(instanceNames=[name], tags=[{"Key": "Address", "Value": "10.0.0.7"}, {"Key": "fleet", "Value": "other"}])
+    assert cloud.loop.call(catalog.read, process).all("instance")[name]["fleet"] == "own"
+    cloud.api.deregister_on_premises_instance(instanceName=name)
+    assert credentials.find(cloud.system.data_dir, kind=registration.KIND, name=name) is None
+
+
+@pytest.fixture
+def balancer(cloud: Cloud, tmp_path: Path) -> Iterator[str]:
+    """The name of a load balancer with a real HAProxy, and healthy servers at `ADDRESSES`."""
+    with contextlib.ExitStack() as stack:
+        for each in ADDRESSES:
+            stack.enter_context(serving(each, cloud.web_port))
+        front, admin = (stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(2))
+        (tmp_path / "haproxy.cfg").write_text(
+            f"global\n stats socket fd@{admin.fileno()} level admin\nlisten app\n mode http\n bind fd@{front.fileno()}\n"
+            " timeout client 5m\n timeout server 5m\n timeout connect 1m\n balance roundrobin\n option httpchk\n"
+        )
+        words = [haproxy.programs().path("haproxy"), "-db", "-f", str(tmp_path / "haproxy.cfg")]
+        stack.callback(stack.enter_context(subprocess.Popen(words, pass_fds=[front.fileno(), admin.fileno()])).kill)
+        address = f"127.0.0.1:{admin.getsockname()[1]}"
+        made = Balancer(name=unique("lb"), id="1", backend="app", instance_port=cloud.web_port, socket=address)
+        cloud.loop.call(catalog.write, cloud.system.process, ("balancer", made.name, msgspec.to_builtins(made)))
+        stack.callback(cloud.loop.call, catalog.write, cloud.system.process, ("balancer", made.name, None))
+        yield made.name
+
+
+def test_a_blue_green_deployment_waits_twice_and_is_continued(cloud: Cloud, balancer: str) -> None:
+    """Each call ends only its own wait. The group then has the new instances."""
+    names = cloud.group(
+        agents=1,
+        deploymentStyle={**TRAFFIC, "deploymentType": "BLUE_GREEN"},
+        loadBalancerInfo={"targetGroupInfoList": [{"name": balancer}]},
+        blueGreenDeploymentConfiguration={
+            "deploymentReadyOption": {"actionOnTimeout": "STOP_DEPLOYMENT", "waitTimeInMinutes": 60},
+            "terminateBlueInstancesOnDeploymentSuccess": {"action": "TERMINATE", "terminationWaitTimeInMinutes": 60},
+        },
+    )
+    api, blue, green = cloud.api, f"{names['deploymentGroupName']}-0", unique("green")
+    cloud.loop.call(cloud.system.start_agent, green, green)
+    for name, address in zip((blue, green), ADDRESSES, strict=True):
+        api.add_tags_to_on_premises_instances(instanceNames=[name], tags=[{"Key": "Address", "Value": address}])
+    it = {"deploymentId": cloud.create(names, targetInstances={"autoScalingGroups": [green]})}
+    assert cloud.reached(it["deploymentId"], "Ready")["deploymentStyle"]["deploymentType"] == "BLUE_GREEN"
+    assert api.list_deployment_targets(**it, targetFilters={"ServerInstanceLabel": ["Green"]})["targetIds"] == [green]
+    assert api.list_deployment_instances(**it, instanceTypeFilter=["Blue"])["instancesList"] == [blue]
+    assert refusal(api.skip_wait_time_for_instance_termination, **it)[0] == "DeploymentNotStartedException"
+    api.continue_deployment(**it)
+    assert cloud.reached(it["deploymentId"], "Baking")["instanceTerminationWaitTimeStarted"]
+    assert refusal(api.continue_deployment, **it)[0] == "DeploymentIsNotInReadyStateException"
+    api.continue_deployment(**it, deploymentWaitType="TERMINATION_WAIT")
+    api.get_waiter("deployment_successful").wait(**it, WaiterConfig={"Delay": 0.1, "MaxAttempts": 1000})
+    fleets = [{"name": green}]
+    cloud.until(lambda: api.get_deployment_group(**names)["deploymentGroupInfo"]["autoScalingGroups"] == fleets, green)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_the_documented_session_works_with_the_aws_command_line(cloud: Cloud, tmp_path: Path) -> None:
+    """Line by line, in a shell. Its waiter looks every 15 seconds."""
+    try:
+        python = peers.python_of(peers.AWSCLI)
+    except environments.InstallError as error:
+        conftest.missing(str(error))
+    cloud.loop.call(cloud.system.start_agent, "i-1", "production")
+    variables: dict[str, Any] = {name: value for name, value in os.environ.items() if not name.startswith("AWS_")}
+    variables |= {
+        "AWS_ENDPOINT_URL": cloud.system.url,
+        "AWS_DEFAULT_REGION": REGION,
+        "AWS_ACCESS_KEY_ID": "bootstrap",
+        "AWS_SECRET_ACCESS_KEY": credentials.token(credentials.bootstrap(cloud.system.data_dir)),
+        **dict.fromkeys(("AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"), os.devnull),
+        **dict.fromkeys(("NO_PROXY", "no_proxy"), "*"),
+    }
+    session = "".join(each.text for each in PAGE.blocks if each.text.startswith("aws "))
+    script = f'aws() {{ "{python}" -m awscli "$@"; }}\n{session}'
+    done = subprocess.run(["bash", "-ec", script], capture_output=True, text=True, env=variables, cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    assert re.search(r"^AfterInstall\s+Succeeded$", done.stdout, re.MULTILINE)
+    assert cloud.cloudwatch.describe_alarms(AlarmNames=["freeze"])["MetricAlarms"][0]["StateValue"] == "ALARM"
+
+
+def test_a_gateway_starts_without_loading_the_models(cloud: Cloud, monkeypatch: pytest.MonkeyPatch) -> None:
+    """They would take memory in every idle system."""
+    gateway = Gateway(cloud.system.process, cloud.system.url)
+    monkeypatch.setattr(models, "service", pytest.fail)
+    service.register(gateway)
+    endpoint.Aws(gateway.aws, [])
