@@ -69,7 +69,9 @@ def test_application_stop_is_the_installed_revisions_and_its_failure_stops_the_n
     assert (said["errorCode"], said["scriptName"]) == ("ScriptFailed", "ApplicationStop.sh")
     assert "stuck" in said["logTail"]
     assert installed(cloud, group) == {"app.txt": "A"}
-    assert cloud.deploy(group, revision("B"), ignoreApplicationStopFailures=True)["status"] == "Succeeded"
+    forced = cloud.deploy(group, revision("B"), ignoreApplicationStopFailures=True)
+    status, events = events_of(cloud, forced)
+    assert (status, [each["status"] for each in events.values()]) == ("Succeeded", ["Failed", *["Succeeded"] * 6])
     assert installed(cloud, group) == {"app.txt": "B"}
 
 

@@ -374,12 +374,16 @@ async def _summaries(request: Request, ids: Sequence[str]) -> list[Result]:
 
 
 def _lifecycle_event(step: Step) -> Result:
-    code = step.error_code or {model.SUCCEEDED: "Success", model.FAILED: "UnknownError"}.get(step.status)
-    message = step.message or step.status
+    """At AWS, `Skipped` means never reached. An event without a script succeeds, and an ignored failure is one."""
+    status = step.status
+    if status == model.SKIPPED and step.started_at_ms:
+        status = model.SUCCEEDED if step.message == "no script" else model.FAILED
+    code = step.error_code or {model.SUCCEEDED: "Success", model.FAILED: "UnknownError"}.get(status)
+    message = step.message or status
     diagnostics = {"errorCode": code, "scriptName": step.script, "message": message, "logTail": step.log_tail}
     return {
         "lifecycleEventName": step.lifecycle_event,
-        "status": step.status,
+        "status": status,
         "startTime": step.started_at_ms / 1000 or None,
         "endTime": step.ended_at_ms / 1000 or None,
         "diagnostics": diagnostics if code else None,
