@@ -31,6 +31,8 @@ PAGES = [
         "docs/services/iam.md",
         "docs/services/kms.md",
         "docs/services/audit-trail.md",
+        "docs/services/load-balancers.md",
+        "docs/services/blue-green.md",
     )
 ]
 RUNNING = {"sixfold run app.py": "ready", "sixfold run signup.py": "ready", "sixfold up": "Next"}
@@ -51,6 +53,8 @@ SEEN = (
     "denied: ",
     "plaintext: ",
     "match signed checkpoints",
+    "shop was reloaded",
+    "batch was deleted",
 )
 """What the reader sees on the way, in this order."""
 

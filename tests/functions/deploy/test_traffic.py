@@ -61,6 +61,9 @@ HOOKS = {
     "ApplicationStop": 'pid=$(cat "$INSTANCE_ROOT/pid"); kill -9 $pid; while grep -q . /proc/$pid/cmdline; do :; done',
     "ApplicationStart": f"{sys.executable} -I -S server.py >/dev/null 2>&1",
     "ValidateService": '[ "$BUNDLE_COMMIT" != invalid ]',
+    # A process that has no variable of its instance, and that only SIGKILL ends in the revision `stubborn`.
+    "AfterAllowTraffic": '[ "$BUNDLE_COMMIT" = stubborn ] && trap "" TERM\n'
+    'env -i setsid tail -f "$INSTANCE_ROOT/pid" >/dev/null 2>&1 &',
 }
 
 
@@ -205,7 +208,7 @@ async def site(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Site]:
 
 
 async def test_a_rolling_release_and_a_reload_wait_for_a_long_request_and_fail_none(site: Site) -> None:
-    instances = await site.set_up()
+    instances = await site.set_up(balancer="--drain-seconds 600")
     address = httpx.URL(site.url)
     reader, writer = await asyncio.open_connection(address.host, address.port)
     with contextlib.closing(writer):
@@ -234,8 +237,13 @@ async def test_a_revision_that_fails_its_health_check_gets_no_request_and_is_rol
     async with site.load() as seen:
         failed = await site.reaches(await site.release("sick"), "Failed")
         await site.reaches(failed.rollback_id, "Succeeded")
+        await site.sixfold("group set NAME NAME --blue-green")
+        replacing = await site.reaches(await site.release("sick"), "Failed")
+        await site.reaches(replacing.rollback_id, "Succeeded")
+        await site.ended(sorted(set(await site.launched()) - set(instances)))
     assert "AllowTraffic failed: gets no traffic" in failed.reason
     assert "found 503" in failed.reason
+    assert "found 503" in replacing.reason
     assert set(seen) == {"v1"}
     await site.shows(dict.fromkeys(instances, ("UP", 100)))
 
@@ -262,7 +270,7 @@ async def test_the_wanted_state_outlives_haproxy_its_service_and_the_system(site
     await site.shows(wanted)
     async with site.load():
         second = await site.release("v2")
-        await site.shows({blocked: ("UP", 100)} if blocked < other else {})
+        await site.shows({blocked: ("UP", 100)})
         pids = {each.name: each.pid for each in (await control.ask(site.tree.data_dir, "status")).processes}
         os.kill(pids["functions"] or pid, signal.SIGKILL)
         await site.reaches(second, "Succeeded")
@@ -281,6 +289,7 @@ async def test_an_instance_joins_with_the_revision_and_leaves_without_a_failed_r
         assert sorted((await site.sixfold("fleet scale NAME --size 2"))["instances"]) == instances
         await site.ended([new])
     assert set(seen) == {"v1"}
+    await site.reaches(await site.release("stubborn"), "Succeeded")
     await site.sixfold("fleet delete NAME")
     await site.ended(instances)
     assert "did not start and does not end" in await site.sixfold("fleet delete production", code=2)
@@ -298,7 +307,7 @@ async def test_blue_green_replaces_the_fleet_at_once_or_in_steps_and_a_bad_revis
     second = await site.members()
     await site.sixfold("group set NAME NAME --steps 20 --step-seconds 3600")
     stepping = await site.release("v3")
-    await eventually(lambda: _has(site, 4), "the new instances are registered", 60)
+    await site.reaches(stepping, "InProgress")
     green = sorted(set(await site.launched()) - set(second))
     await site.shows({**dict.fromkeys(second, ("UP", 256)), **dict.fromkeys(green, ("UP", 64))})
     assert 30 <= (await site.answers(200))["v3"] <= 50
@@ -313,10 +322,6 @@ async def test_blue_green_replaces_the_fleet_at_once_or_in_steps_and_a_bad_revis
     assert await site.answers() == {"v4": 20}
     copies = [each for each in await site.sixfold("fleet list") if each["copy_of"] == site.name]
     assert [len(each["name"]) for each in copies] == [len(site.name) + 9]
-
-
-async def _has(site: Site, count: int) -> bool:
-    return len(await site.launched()) == count
 
 
 async def test_the_users_commands_start_a_fleet_that_waits_for_the_switch_and_keeps_a_way_back(

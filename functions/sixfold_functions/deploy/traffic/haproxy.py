@@ -49,7 +49,7 @@ async def ask(socket: str, command: str) -> str:
     except OSError as error:
         reason = error.strerror or str(error) or f"nothing within {TIMEOUT_S:g} s"
         raise HAProxyError(f"HAProxy does not answer at {socket} ({reason}); check that it is running") from error
-    if not (answer == b"\n" or answer.endswith(b"\n\n")):  # an empty line ends each answer
+    if not answer.endswith(b"\n"):
         raise HAProxyError(f"expected an answer of HAProxy's runtime API at {socket}, found {bytes(answer[:80])!r}")
     return answer.decode(errors="replace").strip()
 
@@ -72,7 +72,7 @@ async def read(socket: str, backend: str) -> Reading:
     pid = re.search(r"^Pid: ([0-9]{1,10})$", info, re.MULTILINE)
     try:
         rows = {row["svname"]: row for row in csv.DictReader(table.splitlines())}
-        if pid and rows.pop("BACKEND", None):
+        if pid and rows.pop("BACKEND", None):  # the last row, so none is missing
             return Reading(int(pid[1]), {name: _status(row) for name, row in rows.items()})
     except (KeyError, TypeError, ValueError, csv.Error):
         pass

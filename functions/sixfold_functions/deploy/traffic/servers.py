@@ -138,8 +138,14 @@ def report(change: Change, now_ms: int, status: str, message: str) -> list[Deplo
         started_at_ms=change.started_at_ms,
         ended_at_ms=now_ms,
     )
-    ids = {"group_id": asked.group_id, "deployment_id": asked.deployment_id, "command_id": asked.command_id}
-    return [DeploymentStepReported(**ids, instance=asked.instance, step=step)]
+    reported = DeploymentStepReported(
+        group_id=asked.group_id,
+        deployment_id=asked.deployment_id,
+        instance=asked.instance,
+        command_id=asked.command_id,
+        step=step,
+    )
+    return [reported]
 
 
 class _Next(NamedTuple):
