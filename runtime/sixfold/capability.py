@@ -42,6 +42,9 @@ class Service:
     run: str
     """`module:attribute` of `async def run(process: sixfold.process.Process) -> None`. It must return after
     `process.stopping` was set."""
+    module: str | None = None
+    """A module that the supervisor runs in the place of `run`, with `--data-dir` and the options. It is for a service
+    without a bus that needs less memory without an event loop. It must use the `Lifeline` itself."""
     summary: str = ""
     options: tuple[str, ...] = ()
     """Options that identify a process (`copy` for `--copy`). Their values are part of its name."""

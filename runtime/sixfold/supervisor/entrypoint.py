@@ -104,9 +104,14 @@ class Lifeline:
             if loop is not None:
                 self._alive(loop)
 
-    def _alive(self, loop: asyncio.AbstractEventLoop) -> None:
+    def alive(self) -> None:
+        """Tells the supervisor that the process is not blocked. After one call, it expects one every `ALIVE_S`."""
         with contextlib.suppress(OSError):  # the supervisor has ended, or does not read
-            self._end.send(ALIVE, socket.MSG_DONTWAIT)
+            if self._said:
+                self._end.send(ALIVE, socket.MSG_DONTWAIT)
+
+    def _alive(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.alive()
         loop.call_later(ALIVE_S, self._alive, loop)
 
     def watch(self, lost: Callable[[], None], *, grace_s: float = GRACE_S) -> None:

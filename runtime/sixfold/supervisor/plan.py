@@ -118,9 +118,13 @@ def _is_of(name: str, wanted: str) -> bool:
 
 def _spec(settings: Settings, service: Service, options: Mapping[str, str]) -> ProcessSpec:
     words = [word for option, value in options.items() for word in (f"--{option}", value)]
+    if service.module:
+        program = (*spawn.PYTHON, service.module, "--data-dir", str(settings.data_dir))
+    else:
+        program = (*_sixfold(settings, bus=service.bus), service.name)
     return ProcessSpec(
         name=instance_name(service, options),
-        command=(*_sixfold(settings, bus=service.bus), service.name, *words),
+        command=(*program, *words),
         stage=0 if service.bus else 1,
     )
 

@@ -9,6 +9,7 @@ import itertools
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -25,10 +26,13 @@ from tests.support.leftovers import lives
 from tests.support.waiting import CLOCK, eventually
 
 from sixfold import clock as clocks
+from sixfold.files import system_file
 from sixfold.publisher import Publisher
+from sixfold.supervisor import entrypoint, plan
 from sixfold_events.types.deploy import AgentCommandIssued, DeploymentStepReported, Step
 from sixfold_functions.deploy import model, routes, signed_command
 from sixfold_functions.deploy.agent.state_folder import REVISIONS_MAX
+from sixfold_functions.deploy.capability import capability
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 either = pytest.mark.parametrize("instance", ["i-1", "s-1"])
@@ -103,7 +107,9 @@ async def send(system: System, files: Mapping[str, str], events: Sequence[str] =
     """Sends the first command of a new deployment: by default to i-1, and in a group of its own."""
     name = f"d-{next(_NUMBERS)}"
     command = signed_command.Command(
-        **dict.fromkeys(("command_id", "group_id", "deployment_id"), name),
+        command_id=name,
+        group_id=name,
+        deployment_id=name,
         instance="i-1",
         group="production",
         application="web",
@@ -405,5 +411,28 @@ async def test_the_agent_waits_with_the_standard_library_alone_and_its_child_imp
     loaded = (await asyncio.to_thread(subprocess.check_output, [sys.executable, "-c", code], text=True)).split()
     others = {name.partition(".")[0] for name in loaded} - sys.stdlib_module_names - {*allowed.split()}
     assert not {name for name in others if not name.startswith(("_", "cython"))}
-    assert not [name for name in loaded if name.startswith(("sixfold.bus", "sixfold.gateway", "sqlite3"))]
+    assert not [
+        name
+        for name in loaded
+        if name.startswith(("sixfold.bus.embedded", "sixfold.bus.kafka", "sixfold.gateway", "sqlite3"))
+    ]
     assert module == "runner" or not {"asyncio", "ssl", "logging", "dataclasses"} & {*loaded}
+
+
+@pytest.mark.slow
+async def test_a_supervised_agent_says_that_it_is_alive_and_ends_with_its_supervisor(one: System) -> None:
+    system_file.write(one.data_dir, system_file.System(pid=os.getpid(), bus_url="embedded:", gateway_url=one.url))
+    (spec,) = [each for each in plan.plan([capability], plan.Settings(data_dir=one.data_dir)) if "i-3" in each.name]
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        variables = {entrypoint.VARIABLE: str(theirs.fileno()), entrypoint.NAME_VARIABLE: spec.name}
+        agent = await asyncio.create_subprocess_exec(
+            *spec.command, env=os.environ | variables, pass_fds=[theirs.fileno()]
+        )
+        theirs.close()
+        with ours.makefile("rb") as line:
+            expected = entrypoint.READY + entrypoint.ALIVE * 2
+            assert await asyncio.to_thread(line.read, len(expected)) == expected
+        await (await send(one, hooks(AfterInstall="true"), instance="i-3")).succeeds()
+    await agent.wait()
+    assert '"action":"deploy.agent.began"' in (one.data_dir / "logs" / f"{spec.name}.log").read_text()

@@ -9,6 +9,7 @@ import tarfile
 from pathlib import Path
 
 import pytest
+from tests.support.pages import ROOT, Page
 
 from sixfold.errors import SixfoldError, UsageError
 from sixfold.files import yaml_document
@@ -116,6 +117,12 @@ def test_every_error_names_file_and_line(text: bytes, line: int, said: str) -> N
     assert str(caught.value).startswith(f"deploy/appspec.yml:{line}: ")
     assert said in str(caught.value)
     assert (caught.value.file, caught.value.line) == ("deploy/appspec.yml", line)
+
+
+def test_the_appspecs_on_the_page_of_configuration_tools_are_valid() -> None:
+    texts = [each.text for each in Page(ROOT / "docs/services/configuration-tools.md").blocks if "hooks:" in each.text]
+    scripts = [appspec.parse(text.encode()).hooks["AfterInstall"][0] for text in texts]
+    assert [each.variables for each in scripts] == ["{workers: 4, features: [search, export]}", None]
 
 
 def test_timeouts_of_one_event_may_not_add_up_to_more_than_an_hour() -> None:

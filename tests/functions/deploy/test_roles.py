@@ -150,6 +150,7 @@ async def test_only_a_running_deployments_own_token_opens_the_endpoint(system: S
 
 
 async def test_an_instance_gets_its_own_roles_credentials_and_none_once_it_is_removed(system: System) -> None:
+    await registration.register(system.process, "i-7")
     await typed(system, "sixfold role create removed --for-instances; sixfold deploy give-profile removed i-7")
 
     async def ask(instance: str) -> httpx.Response:

@@ -96,6 +96,8 @@ def test_a_process_can_parse_its_planned_command() -> None:
     )
     for settings in (SETTINGS, wanted):
         for spec in plan.plan(known.capabilities, settings, own_functions=["pay"]):
+            if "sixfold" not in spec.command:  # a service with a module of its own
+                continue
             read = plan.read_command(spec.command[spec.command.index("sixfold") + 1 :])
             has_bus = spec.stage == 0
             assert read.data_dir == settings.data_dir

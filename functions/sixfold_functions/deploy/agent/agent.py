@@ -118,8 +118,11 @@ class Agent:
         """Makes `run` return. May be called from any thread and from a signal handler."""
         self._ended.put(None)
 
-    def run(self) -> None:
-        """Runs until `stop`. Raises StartError, and OSError if the journal cannot be written."""
+    def run(self, *, alive: Callable[[], None] = lambda: None, alive_s: float | None = None) -> None:
+        """Runs until `stop`. Raises StartError, and OSError if the journal cannot be written.
+
+        Calls `alive` every `alive_s` seconds, unless the agent is blocked.
+        """
         self._check_public_key()
         with self._lock_folder():
             self._recover()
@@ -129,7 +132,13 @@ class Agent:
             ]
             for thread in threads:
                 thread.start()
-            error = self._ended.get()
+            while True:
+                try:
+                    error = self._ended.get(timeout=alive_s)
+                    break
+                except queue.Empty:
+                    with self._changed:
+                        alive()
             with self._changed:
                 self._stopping = True
                 self._changed.notify_all()

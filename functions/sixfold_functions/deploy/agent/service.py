@@ -11,7 +11,7 @@ from sixfold.errors import UsageError
 from sixfold.files import system_file
 from sixfold.process import Process
 from sixfold_functions.deploy import registration, signed_command
-from sixfold_functions.deploy.agent.agent import Agent, StartError
+from sixfold_functions.deploy.agent.agent import Agent, Log, StartError
 from sixfold_functions.deploy.agent.settings import Settings
 
 
@@ -33,19 +33,25 @@ def settings_of(data_dir: Path, instance: str) -> Settings:
     )
 
 
+def log_of(name: str) -> Log:
+    """Returns a log for the agent's threads that writes to the log of the process `name`."""
+
+    def log(level: str, event: str, **fields: object) -> None:
+        getattr(structlog.get_logger(), level)(event, process=name, **fields)
+
+    return log
+
+
 async def run(process: Process) -> None:
     """Runs the agent of the instance `--instance`."""
     if "instance" not in process.options:
         raise UsageError("deploy.agent needs the option --instance NAME")
-    loop, logger = asyncio.get_running_loop(), structlog.get_logger().bind(process=process.name)
-
-    def log(level: str, event: str, **fields: object) -> None:
-        getattr(logger, level)(event, **fields)
+    loop = asyncio.get_running_loop()
 
     def ready() -> None:
         loop.call_soon_threadsafe(process.ready)
 
-    agent = Agent(settings_of(process.data_dir, process.options["instance"]), log=log, ready=ready)
+    agent = Agent(settings_of(process.data_dir, process.options["instance"]), log=log_of(process.name), ready=ready)
     stopping = asyncio.create_task(process.stopping.wait())
     stopping.add_done_callback(lambda _: agent.stop())
     try:

@@ -82,8 +82,8 @@ def convert(source: Path, target: Path) -> None:
 
     Owners and times are zero, and modes are 0755 or 0644, so the same files in the same order give the same bytes.
     """
-    with source.open("rb") as file:
-        is_zip = file.read(4) in (b"PK\x03\x04", b"PK\x05\x06")
+    with source.open("rb") as original:
+        is_zip = original.read(4) in (b"PK\x03\x04", b"PK\x05\x06")
     with (
         target.open("wb") as file,
         gzip.GzipFile(filename="", mode="wb", compresslevel=6, fileobj=file, mtime=0) as packed,

@@ -26,7 +26,7 @@ from sixfold_functions.deploy.revision import bundle
 
 if TYPE_CHECKING:
     from obstore import GetOptions
-    from obstore.store import S3Store
+    from obstore.store import S3Credential, S3Store
 
     from sixfold.process import Process
 
@@ -225,6 +225,7 @@ def _s3_store(bucket: str) -> S3Store:
     region = os.environ.get(S3_REGION) or "us-east-1"
     endpoint = os.environ.get(S3_ENDPOINT) or f"https://s3.{region}.amazonaws.com"
     key, secret = os.environ.get(S3_ACCESS_KEY_ID, ""), os.environ.get(S3_SECRET_ACCESS_KEY, "")
+    credential: S3Credential = {"access_key_id": key, "secret_access_key": secret, "expires_at": None}
     return S3Store(
         bucket,
         config={
@@ -233,7 +234,7 @@ def _s3_store(bucket: str) -> S3Store:
             "virtual_hosted_style_request": False,
             "skip_signature": not key,
         },
-        credential_provider=lambda: {"access_key_id": key, "secret_access_key": secret, "expires_at": None},
+        credential_provider=lambda: credential,
         client_options={"allow_http": endpoint.startswith("http://"), "timeout": f"{_DOWNLOAD_S_MAX}s"},
         retry_config={"max_retries": 0},  # the function retries
     )

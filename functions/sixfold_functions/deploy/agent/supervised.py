@@ -1,0 +1,78 @@
+"""Runs an agent of `sixfold up` under the supervisor: `--data-dir FOLDER --instance NAME`.
+
+It does what `sixfold run deploy.agent` does, but without an event loop, which saves 4 MB in each forked process.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+
+import structlog
+
+from sixfold.errors import SixfoldError
+from sixfold.files.lock import FileLock, LockHeldError
+from sixfold.supervisor import control, entrypoint
+from sixfold.telemetry import logs
+from sixfold_functions.deploy import signed_command
+from sixfold_functions.deploy.agent import service
+from sixfold_functions.deploy.agent.agent import Agent, StartError
+
+_LOCK_POLL_S = 0.1
+
+
+def main(words: list[str]) -> int:
+    """Runs until SIGTERM, or until the supervisor has ended. Returns the exit code."""
+    options = dict(zip(words[::2], words[1::2], strict=True))
+    data_dir, line = Path(options["--data-dir"]), entrypoint.Lifeline.from_environment(os.environ)
+    assert line is not None, "only the supervisor starts this module"
+    if os.environ.pop(entrypoint.TERMINAL_VARIABLE, None):
+        logs.to_terminal()
+    else:
+        logs.to_file(data_dir / logs.FOLDER / f"{line.name}.log", redirect=True, process=line.name)
+    log = service.log_of(line.name)
+
+    def ready() -> None:
+        log("info", "ready", action="ready")
+        line.ready()
+        line.alive()
+
+    try:
+        _create_key(data_dir)
+        agent = Agent(service.settings_of(data_dir, options["--instance"]), log=log, ready=ready)
+        signal.signal(signal.SIGTERM, lambda *_: agent.stop())
+        line.watch(agent.stop)
+        _acquire(FileLock(data_dir / control.FOLDER / f"{line.name}.lock"))
+        agent.run(alive=line.alive, alive_s=entrypoint.ALIVE_S)
+    except (SixfoldError, StartError, OSError) as error:
+        structlog.get_logger().error("failed", action="failed", error=str(error))
+        return 1
+    return 0
+
+
+def _create_key(data_dir: Path) -> None:
+    """Creates the system's key pair at its first start, in another process, because that takes 2 MB for ever."""
+    if not (data_dir / "deploy" / signed_command.PUBLIC_NAME).exists():
+        if (pid := os.fork()) == 0:
+            try:
+                signed_command.ensure(data_dir)
+            finally:
+                os._exit(0)  # the parent tries again, and reports the error
+        os.waitpid(pid, 0)
+
+
+def _acquire(lock: FileLock) -> None:
+    """Waits for a process of the same name that has lost its supervisor. Raises LockHeldError if it does not end."""
+    for _ in range(int(entrypoint.LOCK_WAIT_S / _LOCK_POLL_S)):
+        try:
+            return lock.acquire()
+        except LockHeldError:
+            time.sleep(_LOCK_POLL_S)
+    return lock.acquire()
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
