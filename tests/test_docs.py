@@ -19,7 +19,7 @@ import sixfold_events
 from sixfold import capability, function
 from sixfold.cli import publish
 from sixfold_events import Event, avro, compatibility, json_format
-from sixfold_functions.deploy import appspec
+from sixfold_functions.deploy.revision import appspec
 
 EVENTS = Path(sixfold_events.__file__).parent
 CLASSES = sorted(capability.installed().registry.classes.values(), key=lambda cls: cls.__event__.type)

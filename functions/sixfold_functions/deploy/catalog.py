@@ -16,15 +16,17 @@ that structure's members, with times in Unix seconds:
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
 from typing import Any, Literal
 
 from sixfold.bus import Bus
 from sixfold.bus.reader import TopicView
 from sixfold.clock import SystemClock
+from sixfold.files.lock import FileLock
 from sixfold.gateway.aws import account
 from sixfold.process import Process
 from sixfold.publisher import Publisher
@@ -164,6 +166,7 @@ class _OpenCatalog:
     def __init__(self, process: Process) -> None:
         self.catalog = Catalog()
         self.view = process.follower("deploy.catalog", self.catalog.apply)
+        self.lock = FileLock(process.data_dir / "deploy.catalog.lock")
 
     async def close(self) -> None:
         await self.view.close()
@@ -190,6 +193,16 @@ async def snapshot(bus: Bus, registry: TypeRegistry) -> Catalog:
     finally:
         await view.close()
     return known
+
+
+@contextlib.asynccontextmanager
+async def changing(process: Process) -> AsyncIterator[Catalog]:
+    """Yields the current catalog to a caller that reads entries and then changes them. Calls must not be nested.
+
+    Meanwhile, no other such caller with the same data folder runs, so none overwrites the change of another.
+    """
+    async with (await process.resources.get(_open)).lock.held(process.clock):
+        yield await read(process)
 
 
 async def write(process: Process, *changes: Change) -> None:

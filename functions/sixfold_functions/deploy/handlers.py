@@ -255,8 +255,11 @@ async def task(event: PreparationRequested | AlarmCheckRequested | RetirementReq
         await _retire(event, ctx)
     elif isinstance(event, AlarmCheckRequested):
         if reason := await alarms.reason_to_stop(ctx.process, event.alarms, ignore_errors=event.ignore_errors):
-            ids = {"group_id": event.group_id, "deployment_id": event.deployment_id}
-            ctx.emit(DeploymentSignalled(**ids, signal="alarm", reason=reason))
+            ctx.emit(
+                DeploymentSignalled(
+                    group_id=event.group_id, deployment_id=event.deployment_id, signal="alarm", reason=reason
+                )
+            )
     else:
         prepared = DeploymentPrepared(group_id=event.group_id, deployment_id=event.spec.deployment_id)
         try:
@@ -350,11 +353,12 @@ def _selection_of(targets: plan.Document) -> catalog.Document:
 
 async def _retire(event: RetirementRequested, ctx: Context) -> None:
     """Gives the group its new instances, and ends the others unless a group still has them."""
-    retirement, known = event.retirement, await catalog.read(ctx.process)
-    group = known.all("group").get(event.group_id)
-    if group is not None and retirement.selection:
-        kept = {member: value for member, value in group.items() if member not in catalog.SELECTORS}
-        await catalog.write(ctx.process, ("group", event.group_id, {**kept, **json.loads(retirement.selection)}))
+    retirement = event.retirement
+    async with catalog.changing(ctx.process) as known:
+        group = known.all("group").get(event.group_id)
+        if group is not None and retirement.selection:
+            kept = {member: value for member, value in group.items() if member not in catalog.SELECTORS}
+            await catalog.write(ctx.process, ("group", event.group_id, {**kept, **json.loads(retirement.selection)}))
     for instance in retirement.instances:
         ctx.emit(TrafficChangeRequested(balancer=event.balancer, instance=instance, action="remove"))
     if retirement.terminate:

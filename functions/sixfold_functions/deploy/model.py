@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import base64
 import hashlib
+from collections import Counter
 from collections.abc import Mapping
 from typing import NamedTuple
 
 import msgspec
 
-from sixfold_events.types.deploy import DeploymentSpec, Phase, Plan, Retirement
+from sixfold_events import Event
+from sixfold_events.types.deploy import DeploymentChanged, DeploymentFinished, DeploymentSpec, Phase, Plan, Retirement
 
 KNOWN_MAX = 100
 """Number of deployment ids that a group remembers to detect repeated requests."""
@@ -66,6 +68,13 @@ def is_repair(spec: DeploymentSpec) -> bool:
     Such a deployment continues after a failure, and is not rolled back.
     """
     return spec.creator == JOIN or spec.creator.startswith(ROLLBACK)
+
+
+def repair_of(good: DeploymentSpec, deployment_id: str, creator: str, only: list[str]) -> DeploymentSpec:
+    """Returns a repair that installs the revision of `good` on the instances `only`."""
+    return msgspec.structs.replace(
+        good, deployment_id=deployment_id, creator=creator, only=only, config="", ignore_application_stop_failures=True
+    )
 
 
 class Target(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
@@ -122,6 +131,35 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
     def command_id(self, instance: str) -> str:
         """Returns the id of the current command of an instance that is in progress."""
         return f"{self.id}/{instance}/{self.phase}.{self.targets[instance].first}"
+
+    @property
+    def deadline_ms(self) -> int:
+        """When it must be looked at without an event; 0 for never."""
+        times = [min(each.due_ms, each.limit_ms) for each in self.targets.values()]
+        times += [self.alarms_at_ms, 0 if self.paused and self.plan else self.wait_until_ms]
+        return min(filter(None, times), default=0)
+
+    def events(self, group_id: str, now_ms: int) -> list[Event]:
+        """Returns the events that publish its state."""
+        fields = msgspec.structs.asdict(self.spec)
+        del fields["only"]
+        changed = DeploymentChanged(
+            **{**fields, "config": self.plan.config if self.plan else self.spec.config},
+            group_id=group_id,
+            status=self.status,
+            paused=self.paused,
+            reason=self.reason,
+            error_code=self.error_code,
+            rollback_id=self.rollback_id,
+            targets=dict(Counter(self.statuses.values())),
+            blue_green=bool(self.plan and self.plan.labels),
+            created_at_ms=self.created_ms,
+            changed_at_ms=now_ms,
+        )
+        if self.status not in ENDED:
+            return [changed]
+        same = {name: getattr(changed, name) for name in DeploymentFinished.__struct_fields__}
+        return [changed, DeploymentFinished(**same)]
 
 
 class Group(msgspec.Struct, frozen=True, kw_only=True):

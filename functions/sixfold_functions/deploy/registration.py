@@ -63,21 +63,22 @@ async def register(
     except ValueError:
         raise UsageError(f"the address is {address[:80]!r}; expected an IP address, for example 10.0.0.7") from None
     credential = credential_of(process.data_dir, instance, fleet, address)
-    document = _changed(await _entry(process, instance), fleet, tags or {})
-    await catalog.write(process, ("instance", instance, {**document, "launched": True} if launched else document))
+    async with catalog.changing(process) as known:
+        document = _changed(_entry(known, instance, process.clock.now()), fleet, tags or {})
+        await catalog.write(process, ("instance", instance, {**document, "launched": True} if launched else document))
     return credential
 
 
 async def enrol(process: Process, agent: Principal) -> None:
     """Notes that an instance has an agent. An instance without an entry gets one, as its credential says."""
-    known = (await catalog.read(process, age_s_max=1.0)).all("instance").get(agent.name, {})
-    if known.get("hasAgent"):
+    if (await catalog.read(process)).all("instance").get(agent.name, {}).get("hasAgent"):
         return
-    document = await _entry(process, agent.name)
-    address = catalog.tag_of(document, catalog.ADDRESS_TAG) or agent.attributes.get(_ADDRESS, "")
-    fleet = document.get("fleet") or agent.attributes.get(_FLEET, "")
-    document = _changed(document, fleet, {catalog.ADDRESS_TAG: address} if address else {})
-    await catalog.write(process, ("instance", agent.name, {**document, "hasAgent": True}))
+    async with catalog.changing(process) as known:
+        document = _entry(known, agent.name, process.clock.now())
+        address = catalog.tag_of(document, catalog.ADDRESS_TAG) or agent.attributes.get(_ADDRESS, "")
+        fleet = document.get("fleet") or agent.attributes.get(_FLEET, "")
+        document = _changed(document, fleet, {catalog.ADDRESS_TAG: address} if address else {})
+        await catalog.write(process, ("instance", agent.name, {**document, "hasAgent": True}))
 
 
 async def deregister(process: Process, instance: str) -> None:
@@ -87,9 +88,8 @@ async def deregister(process: Process, instance: str) -> None:
         await catalog.write(process, ("instance", instance, None))
 
 
-async def _entry(process: Process, instance: str) -> catalog.Document:
-    known = (await catalog.read(process)).all("instance").get(instance)
-    return known or catalog.new_instance(instance, secrets.token_hex(5), process.clock.now())
+def _entry(known: catalog.Catalog, instance: str, now_s: float) -> catalog.Document:
+    return known.all("instance").get(instance) or catalog.new_instance(instance, secrets.token_hex(5), now_s)
 
 
 def _changed(document: catalog.Document, fleet: str, tags: Mapping[str, str]) -> catalog.Document:

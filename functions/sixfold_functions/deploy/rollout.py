@@ -11,17 +11,14 @@ effects.
 from __future__ import annotations
 
 import itertools
-from collections import Counter
 from dataclasses import dataclass
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from sixfold_events import Event
 from sixfold_events.types.deploy import (
     AlarmCheckRequested,
     DeploymentAccepted,
-    DeploymentChanged,
-    DeploymentFinished,
     DeploymentPrepared,
     DeploymentSignalled,
     DeploymentSpec,
@@ -264,7 +261,7 @@ class _Decision:
             self.group = replace(self.group, queue=tuple(queue))
         elif good and joined:
             seed = f"{self.group.id}/{self.group.known[-1]}/{model.JOIN}"
-            deployment = self._new(_repair(good, model.deployment_id_of(seed), model.JOIN, list(joined)))
+            deployment = self._new(model.repair_of(good, model.deployment_id_of(seed), model.JOIN, list(joined)))
             self.group = replace(self.group, joined=())
         else:
             return False
@@ -421,7 +418,7 @@ class _Decision:
             self._retire(plan, plan.after_failure)
             return ". The new instances had no traffic"
         if plan.labels:  # always, or two revisions would share the traffic for ever
-            spec = _repair(good or deployment.spec, undo_id, creator, touched)
+            spec = model.repair_of(good or deployment.spec, undo_id, creator, touched)
             undo = replace(self._new(spec), plan=plans.switch_back(plan, deployment.statuses))
             said = f". Deployment {undo_id} moves the traffic back"
         elif not (wanted and touched):
@@ -429,7 +426,7 @@ class _Decision:
         elif good is None:
             return ". No rollback: no revision has succeeded in this group yet"
         else:
-            undo = self._new(replace(_repair(good, undo_id, creator, touched), config=deployment.spec.config))
+            undo = self._new(replace(model.repair_of(good, undo_id, creator, touched), config=deployment.spec.config))
             said = f". Rolling back to {good.revision} by deployment {undo_id}"
         self._set(rollback_id=undo_id)
         self.group = replace(self.group, queue=(undo, *self.group.queue))
@@ -511,52 +508,13 @@ class _Decision:
     def result(self) -> tuple[Group, list[Effect]]:
         """Publishes the changed deployments and sets the timer. Returns the new state and all effects."""
         for deployment in self._changed.values():
-            self.effects += _events_of(deployment, self.group.id, self.now_ms)
+            self.effects += deployment.events(self.group.id, self.now_ms)
         # Reports extend deadlines. The timer then fires too early and is set again, which is rarer than a report.
-        due_ms, armed_ms = _next_deadline_ms(self.group.current), self.group.armed_ms
+        due_ms, armed_ms = self.group.current.deadline_ms if self.group.current else 0, self.group.armed_ms
         if due_ms != armed_ms and (not armed_ms or due_ms < armed_ms):
             self.group = replace(self.group, armed_ms=due_ms)
             self.effects.append(Timer(due_ms))
         return self.group, self.effects
-
-
-def _next_deadline_ms(deployment: Deployment | None) -> int:
-    """Returns when a deployment must be looked at without an event; 0 for never."""
-    if deployment is None:
-        return 0
-    times = [min(each.due_ms, each.limit_ms) for each in deployment.targets.values()]
-    times += [deployment.alarms_at_ms, 0 if deployment.paused and deployment.plan else deployment.wait_until_ms]
-    return min(filter(None, times), default=0)
-
-
-def _events_of(deployment: Deployment, group_id: str, now_ms: int) -> list[Event]:
-    fields, plan = asdict(deployment.spec), deployment.plan
-    del fields["only"]
-    changed = DeploymentChanged(
-        **{**fields, "config": plan.config if plan else deployment.spec.config},
-        group_id=group_id,
-        status=deployment.status,
-        paused=deployment.paused,
-        reason=deployment.reason,
-        error_code=deployment.error_code,
-        rollback_id=deployment.rollback_id,
-        targets=dict(Counter(deployment.statuses.values())),
-        blue_green=bool(plan and plan.labels),
-        created_at_ms=deployment.created_ms,
-        changed_at_ms=now_ms,
-    )
-    if deployment.status not in model.ENDED:
-        return [changed]
-    return [
-        changed,
-        DeploymentFinished(**{name: getattr(changed, name) for name in DeploymentFinished.__struct_fields__}),
-    ]
-
-
-def _repair(good: DeploymentSpec, deployment_id: str, creator: str, only: list[str]) -> DeploymentSpec:
-    return replace(
-        good, deployment_id=deployment_id, creator=creator, only=only, config="", ignore_application_stop_failures=True
-    )
 
 
 def _named(failures: tuple[str, ...]) -> str:

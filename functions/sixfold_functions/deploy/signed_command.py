@@ -1,6 +1,6 @@
 """Commands to agents, signed with Ed25519, and the system's key pair for them.
 
-The signature covers the payload's bytes, so no canonical form is needed. An agent checks signature, instance, group and
+The signature covers the payload's bytes, so no canonical form is needed. An agent checks signature, instance and
 expiry, and remembers the ids of accepted commands. It therefore rejects forged, misdirected and repeated commands.
 
 The private key is in `<data_dir>/deploy` with mode 0600. Agents have only the public key.
@@ -31,22 +31,29 @@ class CommandRefusedError(SixfoldError):
 
 
 class Command(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Tells an agent to deploy a revision to one instance, or to end its work for a deployment."""
+    """Tells the agent of one instance to run lifecycle events, or to end its work for a deployment."""
 
     command_id: str
     instance: str
+    group_id: str
     group: str
-    deployment_id: str
     application: str
+    deployment_id: str
     revision: str
     artifact: str
     appspec: str
-    issued_at_ms: int
+    events: tuple[str, ...]
+    """The lifecycle events to run, in order. Empty: end the work for the deployment."""
+    ignore_failures: tuple[str, ...] = ()
+    """The lifecycle events after whose failure the agent continues."""
+    file_exists_behavior: str = "DISALLOW"
+    """Counts if the AppSpec names none."""
+    environment: dict[str, str] = {}
+    """Further variables for scripts."""
+    heartbeat_ms: int = 15_000
+    """Longest time between two reports. The agent sends a heartbeat if it has nothing else to report."""
     expires_at_ms: int
-    """The agent must start the command before this time; the rollout does not wait longer."""
-    stops: bool = False
-    """Whether the agent must end its work for the deployment."""
-    ignore_application_stop_failures: bool = False
+    """The agent must accept the command before this time; the rollout does not wait longer."""
 
 
 def sign(command: Command, key: Ed25519PrivateKey) -> tuple[bytes, bytes]:
@@ -71,12 +78,10 @@ def verify(payload: bytes, signature: bytes, key: Ed25519PublicKey) -> Command:
         ) from error
 
 
-def admit(command: Command, instance: str, group: str, now_ms: int) -> None:
-    """Raises CommandRefusedError if the command is for another instance or group, or has expired."""
+def admit(command: Command, instance: str, now_ms: int) -> None:
+    """Raises CommandRefusedError if the command is for another instance or has expired."""
     if command.instance != instance:
         raise CommandRefusedError(f"the command is for instance {command.instance!r}; this is {instance!r}")
-    if command.group != group:
-        raise CommandRefusedError(f"the command is for group {command.group!r}; this instance is in {group!r}")
     if now_ms > command.expires_at_ms:
         raise CommandRefusedError(f"the command expired {(now_ms - command.expires_at_ms) // 1000} s ago")
 

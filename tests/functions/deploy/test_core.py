@@ -115,7 +115,7 @@ class World:
         """A report of `instance` on its own command, or on that of the instance `like`. No name: a heartbeat."""
         deployment, command, _ = self.work[like or instance]
         step = Step(lifecycle_event=name, status=status, message="no good") if name else None
-        ids = {"group_id": "g", "deployment_id": deployment, "command_id": command}
+        ids: dict[str, Any] = {"group_id": "g", "deployment_id": deployment, "command_id": command}
         self.send(events.DeploymentStepReported(**ids, instance=instance, step=step, **more))
 
     def step(self, instance: str, *, fails: bool = False) -> str:

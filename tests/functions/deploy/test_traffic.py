@@ -231,6 +231,11 @@ async def test_a_rolling_release_and_a_reload_wait_for_a_long_request_and_fail_n
     assert await site.answers() == {"v2": 20}
     assert sorted(await site.answers(header="Instance")) == instances
 
+    pid = int((site.tree.data_dir / "deploy" / "instances" / instances[0] / "root" / "pid").read_text())
+    os.kill(pid, signal.SIGKILL)
+    await eventually(lambda: not leftovers.lives(pid), "the service has died")
+    assert await site.answers(header="Instance") == {instances[1]: 20}, "also before the health check has noticed"
+
 
 async def test_a_revision_that_fails_its_health_check_gets_no_request_and_is_rolled_back(site: Site) -> None:
     instances = await site.set_up(balancer=f"--health-seconds {6 * PATIENCE}")

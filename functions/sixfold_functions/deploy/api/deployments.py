@@ -146,7 +146,7 @@ async def _registered_revision(request: Request, group: Document, deployments: S
         await request.allow_application(name, action="codedeploy:GetApplicationRevision")
     else:
         await request.allow_application(name, action="codedeploy:RegisterApplicationRevision")
-        async with request.locks.catalog.held(request.process.clock):
+        async with catalog.changing(request.process):
             changes = revisions.registration(request, request.application(name), location)
             await catalog.write(request.process, *changes)
     return location

@@ -12,11 +12,9 @@ import weakref
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
-from sixfold.files.lock import FileLock
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.service import AwsError, Call
 from sixfold.process import Process
-from sixfold.supervisor import control
 from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.catalog import Catalog, Document
 from sixfold_functions.iam import client as iam
@@ -44,11 +42,9 @@ def arn_of(kind: str, name: str) -> str:
 
 
 class Locks:
-    """Keeps concurrent calls from changing what another one has just checked. Take `catalog` before `group`."""
+    """Keeps concurrent calls from changing what another one has just checked. Take `catalog.changing` first."""
 
-    def __init__(self, process: Process) -> None:
-        self.catalog = FileLock(process.data_dir / control.FOLDER / "deploy.api.lock")
-        """For changes of the catalog, by all gateways of this machine."""
+    def __init__(self) -> None:
         self._groups: weakref.WeakValueDictionary[str, asyncio.Lock] = weakref.WeakValueDictionary()
 
     def group(self, group_id: str) -> asyncio.Lock:

@@ -128,7 +128,7 @@ class _Api:
 
     def __init__(self, process: Process) -> None:
         self._process = process
-        self._locks = Locks(process)
+        self._locks = Locks()
         self._recorder = iam.Recorder(process, SOURCE)
 
     async def answer(self, call: Call) -> Result:
@@ -139,7 +139,7 @@ class _Api:
             _validate(call, model.input_shape)
         changes = not call.operation.startswith(_READING)
         locked = changes and call.operation not in deployments.OPERATIONS  # groups deploy independently
-        async with self._locks.catalog.held(process.clock) if locked else contextlib.nullcontext():
+        async with catalog.changing(process) if locked else contextlib.nullcontext():
             known = await catalog.read(process, age_s_max=_POLLED_AGE_S if call.operation == "GetDeployment" else 0.0)
             request = Request(process, call, session, known, self._locks, self._recorder)
             try:

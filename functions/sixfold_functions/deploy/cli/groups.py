@@ -78,8 +78,11 @@ def set_(
         if not catalog.NAME.fullmatch(name):
             raise UsageError(f"{what} is {name[:120]!r}; expected {catalog.NAMES}")
 
-    async def store(process: Process) -> dict[str, Any]:
-        known = await catalog.read(process)
+    async def locked(process: Process) -> dict[str, Any]:
+        async with catalog.changing(process) as known:
+            return await store(process, known)
+
+    async def store(process: Process, known: catalog.Catalog) -> dict[str, Any]:
         owner = known.application(application) or catalog.new_application(
             application, str(uuid.uuid4()), process.clock.now()
         )
@@ -97,7 +100,7 @@ def set_(
         await catalog.write(process, *changes)
         return _row_of(known, changed)
 
-    row = shared.run(ctx, store)
+    row = shared.run(ctx, locked)
     output.show(row, as_json=as_json, render=lambda: _table([row]))
 
 

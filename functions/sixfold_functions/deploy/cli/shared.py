@@ -10,9 +10,11 @@ import typer
 
 from sixfold.cli import base
 from sixfold.process import Process
+from sixfold_events import Event
 from sixfold_events.types.deploy import AgentSeen, DeployCatalogChanged, DeploymentChanged, DeploymentTargetChanged
 
 T = TypeVar("T")
+_EVENTS: tuple[type[Event], ...] = (AgentSeen, DeployCatalogChanged, DeploymentChanged, DeploymentTargetChanged)
 SOURCE = "/cli"
 DeploymentArgument = Annotated[str, typer.Argument(help="Id of the deployment; see `sixfold deploy list`.")]
 
@@ -21,8 +23,7 @@ def run(ctx: typer.Context, work: Callable[[Process], Awaitable[T]]) -> T:
     """Runs `work` with a process that can read the catalog and the status of deployments."""
 
     async def opened() -> T:
-        events = [AgentSeen, DeployCatalogChanged, DeploymentChanged, DeploymentTargetChanged]
-        async with base.process(ctx, events=events) as process:
+        async with base.process(ctx, events=_EVENTS) as process:
             return await work(process)
 
     return base.run(opened())

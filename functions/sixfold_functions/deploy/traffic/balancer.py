@@ -126,9 +126,10 @@ global
 
 defaults
   mode http
-  # A retry could run a request twice.
-  retries 0
-  no option redispatch
+  # Only a request that no server has got goes to another one. Other retries could run it twice.
+  retries 3
+  retry-on conn-failure
+  option redispatch 1
   # Without this, a reload closes idle connections while their clients send the next request.
   option idle-close-on-response
   option forwardfor
