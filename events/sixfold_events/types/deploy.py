@@ -59,7 +59,7 @@ class Phase(msgspec.Struct, frozen=True, kw_only=True):
     instances: list[str] = []
     events: list[str] = []
     down_max: int = 1_000_000
-    """No instance begins while this many are in progress or have failed."""
+    """No instance begins while this many of the phase are in progress or have failed."""
     failures_max: int = 0
     """The deployment fails if more instances than this have failed, in this phase and the earlier ones."""
     up_min: int = 0
@@ -87,6 +87,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """The course of a deployment."""
 
     phases: list[Phase]
+    down_max: int = 1_000_000
+    """Like `Phase.down_max`, for the instances of all phases together."""
     config: str = ""
     """Name of the deployment configuration."""
     balancer: str = ""
@@ -104,7 +106,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 # Requests and results.
 
 
-class DeploymentRequested(Event, topic="deploy.requests", key="group"):
+class DeploymentRequested(Event, topic="deploy.requests", key="application"):
     """A request to deploy a revision to a deployment group.
 
     An application or group that does not exist is created. A new group has the instances of the fleet with its name.
@@ -133,7 +135,7 @@ class DeploymentRequested(Event, topic="deploy.requests", key="group"):
     """Further members of CodeDeploy's `CreateDeployment` as JSON, for example `targetInstances`."""
 
 
-class DeploymentStopRequested(Event, topic="deploy.requests", key="group"):
+class DeploymentStopRequested(Event, topic="deploy.requests", key="application"):
     """A request to end a deployment now. Its running scripts are stopped."""
 
     application: str

@@ -72,7 +72,7 @@ async def state_of(process: Process, alarm: catalog.Document) -> State:
     try:
         found = await prometheus.has_result(source["url"], source["query"])
     except _QueryError as error:
-        return State(UNKNOWN, f"Prometheus at {source['url']} {error}", failed=True)
+        return State(UNKNOWN, f"Prometheus {error}", failed=True)
     return State(ALARM if found else OK, f"the query {source['query']} has {'a' if found else 'no'} result")
 
 
@@ -168,4 +168,4 @@ async def _open_prometheus(_process: Process) -> _Prometheus:
     # when they are used: that error would stop a deployment.
     limits = httpx.Limits(max_keepalive_connections=0)
     headers = {"Accept-Encoding": "identity"}
-    return _Prometheus(httpx.AsyncClient(headers=headers, limits=limits, timeout=QUERY_S, trust_env=False))
+    return _Prometheus(httpx.AsyncClient(headers=headers, limits=limits, timeout=None, trust_env=False))  # noqa: S113 (`has_result` limits the whole query)

@@ -17,6 +17,7 @@ that structure's members, with times in Unix seconds:
 from __future__ import annotations
 
 import contextlib
+import ipaddress
 import json
 import re
 from collections import defaultdict
@@ -130,6 +131,14 @@ def matches(filters: Iterable[Mapping[str, str]], instance: Document) -> bool:
 def tag_of(instance: Document, key: str) -> str:
     """Returns the value of an instance's tag; empty if it has none."""
     return next((each.get("Value", "") for each in instance.get("tags", ()) if each.get("Key") == key), "")
+
+
+def ip_address(text: str) -> str:
+    """Returns an IP address in its normal form; empty if `text` is none."""
+    try:
+        return "" if "%" in text else str(ipaddress.ip_address(text))  # the zone after a % may be any text
+    except ValueError:
+        return ""
 
 
 def new_application(name: str, application_id: str, now_s: float, platform: str = "Server") -> Document:

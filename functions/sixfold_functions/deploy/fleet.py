@@ -98,6 +98,12 @@ async def copy(process: Process, original: str, deployment_id: str, *, size: int
         ) from error
 
 
+def copied_for(known: catalog.Catalog, deployment_id: str) -> list[str]:
+    """Returns the instances that `copy` has started for a deployment."""
+    ending = f"-{_digest(deployment_id)}"
+    return [name for name, each in known.all("instance").items() if each.get("launchedFor", "").endswith(ending)]
+
+
 async def launch(process: Process, fleet: Fleet, count: int, *, seed: str, zones: Sequence[str] = ()) -> list[str]:
     """Starts `count` instances, in `zones` by turns. Returns their names, which follow from `seed`.
 
@@ -127,11 +133,12 @@ async def _launch(process: Process, fleet: Fleet, name: str, zone: str) -> None:
         await catalog.write(process, ("instance", name, {**entry, "launched": True, "launchedFor": fleet.name}))
     if fleet.start:
         printed = await _run(process, fleet, "start", name, INSTANCE_ZONE=zone)
-        address = balancer.ip_address(printed)
+        address = catalog.ip_address(printed)
         if not address:
             raise FleetError(
                 f"the start command of {name} printed {printed!r} last; expected the instance's IP address"
             )
+        await registration.register(process, name, tags={catalog.ADDRESS_TAG: address})  # for the stop command
     else:
         address = registration.loopback_address(process.data_dir, name)
         await control.ask(process.data_dir, "start", [f"{_AGENT}.{name}"], timeout_s=fleet.timeout_s)
@@ -143,7 +150,6 @@ async def _launch(process: Process, fleet: Fleet, name: str, zone: str) -> None:
                 "the gateway"
             )
         await process.clock.sleep(_POLL_S)
-    # Only now: the gateway has finished changing the entry, and a deployment to a joining instance needs the address.
     tags = {catalog.ADDRESS_TAG: address, **({catalog.ZONE_TAG: zone} if zone else {})}
     await registration.register(process, name, fleet=fleet.name, tags=tags, launched=True)
 
@@ -177,7 +183,7 @@ async def terminate(process: Process, instances: Sequence[str]) -> None:
 async def _terminate(process: Process, fleet: Fleet, entry: catalog.Document) -> None:
     name = entry["instanceName"]
     if fleet.start:
-        address = balancer.ip_address(catalog.tag_of(entry, catalog.ADDRESS_TAG))
+        address = catalog.ip_address(catalog.tag_of(entry, catalog.ADDRESS_TAG))
         await _run(process, fleet, "stop", name, INSTANCE_ADDRESS=address)
         await registration.deregister(process, name)
         return

@@ -4,8 +4,8 @@ All events for `deploy.step` are on one topic with the group's id as the key. On
 holds everything about a group. The current time is the record's timestamp, so that a redelivery leads to the same
 decision.
 
-A deployment always ends. If the last attempt of a handler fails, the deployment fails with that error as its reason;
-the event does not become a dead letter that blocks the group.
+If a deployment cannot be prepared, or its commands cannot be signed, it fails after the last attempt with that error as
+its reason. The event does not become a dead letter that blocks the group.
 """
 
 from __future__ import annotations
@@ -50,10 +50,10 @@ from sixfold_functions.deploy.traffic import balancer
 
 RETRY = Retry()
 """Ten attempts in about 90 seconds. An error that lasts longer, such as a full disk, needs an operator."""
-TASK_S, TASK_MARGIN_S = 1500.0, 30.0
+TASK_S, TASK_MARGIN_S = 1500.0, 900.0
 """Time limit for fetching a revision and starting instances.
 
-It is shorter than the function's own time limit, which would send the event to the dead-letter topic.
+The margin is for ending these instances again before the function's own time limit.
 """
 TASKS_MAX = 32
 """Number of groups for which `deploy.task` works at the same time."""
@@ -135,17 +135,23 @@ async def _group_id_of(request: DeploymentRequested, ctx: Context) -> str:
     return str(group["deploymentGroupId"])
 
 
-def _memberships(change: DeployCatalogChanged, known: catalog.Catalog, at_ms: int) -> list[GroupMembershipChanged]:
-    """Returns the groups that an instance has joined or left. It joins only when it has an agent."""
+def _memberships(change: DeployCatalogChanged, known: catalog.Catalog, at_ms: int) -> list[Event]:
+    """Returns the groups that an instance has joined or left, and its removal from the load balancers of the latter.
+
+    An instance joins only when it has an agent.
+    """
     name = change.entry.removeprefix("instance/")
     before, after = json.loads(change.previous or "{}"), json.loads(change.document or "{}")
-    found = []
+    found, left, kept = list[Event](), set[str](), set[str]()
     for group_id, group in known.all("group").items():
         was, is_now = catalog.selects(group, before), catalog.selects(group, after)
         joined = is_now and after.get("hasAgent") and not (was and before.get("hasAgent"))
         if joined or (was and not is_now):
             found.append(GroupMembershipChanged(group_id=group_id, instance=name, joined=is_now, at_ms=at_ms))
-    return found
+        if was or is_now:
+            (kept if is_now else left).update(plan.balancers_of(group))
+    removals = [TrafficChangeRequested(balancer=each, instance=name, action="remove") for each in sorted(left - kept)]
+    return [*found, *removals]
 
 
 @function(
@@ -195,7 +201,7 @@ def _is_last(ctx: Context) -> bool:
 
 
 async def _signed(
-    effects: list[rollout.Effect], group_id: str, limits: rollout.Limits, ctx: Context
+    effects: list[rollout.Effect], group_id: str, limits: model.Limits, ctx: Context
 ) -> list[AgentCommandIssued]:
     """Signs the commands among `effects` and returns them in the same order."""
     found = [each for each in effects if isinstance(each, model.AgentCommand)]
@@ -244,6 +250,7 @@ async def _signed(
     name="deploy.task",
     on=[PreparationRequested, AlarmCheckRequested, RetirementRequested],
     emits=[DeploymentPrepared, DeploymentSignalled, TrafficChangeRequested, DeployCatalogChanged],
+    reads=DeployCatalogChanged,
     ordering="key",
     concurrency=TASKS_MAX,
     timeout_s=TASK_S + TASK_MARGIN_S,
@@ -262,16 +269,19 @@ async def task(event: PreparationRequested | AlarmCheckRequested | RetirementReq
             )
     else:
         prepared = DeploymentPrepared(group_id=event.group_id, deployment_id=event.spec.deployment_id)
+        limit = asyncio.timeout(TASK_S)
         try:
-            async with asyncio.timeout(TASK_S):
+            async with limit:
                 artifact, planned = await _prepare(event.group_id, event.spec, ctx)
             prepared = msgspec.structs.replace(prepared, artifact=artifact, plan=planned)
         except CannotBeginError as error:
             prepared = msgspec.structs.replace(prepared, error_code=error.code, problem=str(error))
         except Exception as error:
-            if not _is_last(ctx):
+            if not (limit.expired() or _is_last(ctx)):
                 raise
-            problem = f"could not be prepared in {ctx.attempt} attempts: {message_of(error)}"
+            said = f"it took over {TASK_S:g} s" if limit.expired() else message_of(error)
+            problem = f"could not be prepared in {ctx.attempt} attempts: {said}"
+            await _terminate(fleet.copied_for(await catalog.read(ctx.process), prepared.deployment_id), ctx)
             prepared = msgspec.structs.replace(prepared, error_code="INTERNAL_ERROR", problem=problem)
         ctx.emit(prepared)
 
@@ -365,4 +375,13 @@ async def _retire(event: RetirementRequested, ctx: Context) -> None:
         found = [known.all("instance").get(each) for each in retirement.instances]
         groups = known.all("group").values()
         unused = [each for each in found if each and not any(catalog.selects(group, each) for group in groups)]
-        await fleet.terminate(ctx.process, [each["instanceName"] for each in unused if each.get("launched")])
+        await _terminate([each["instanceName"] for each in unused], ctx)
+
+
+async def _terminate(instances: list[str], ctx: Context) -> None:
+    """Ends instances that Sixfold started. A failure is not retried, because the group's next deployment waits."""
+    try:
+        await fleet.terminate(ctx.process, instances)
+    except fleet.FleetError as error:
+        advice = "find them with `sixfold deploy fleet list`, and end them with `sixfold deploy fleet delete`"
+        ctx.log.error("instances were not ended", action="deploy.fleet.left", reason=str(error), advice=advice)

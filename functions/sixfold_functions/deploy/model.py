@@ -8,7 +8,8 @@ from __future__ import annotations
 import base64
 import hashlib
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import msgspec
@@ -26,6 +27,7 @@ JOIN = "join"
 """The `creator` of a deployment to instances that joined the group."""
 WEIGHT = 100
 """Weight of an instance in a load balancer, except while traffic moves in steps."""
+_NAMED_MAX = 5
 
 CREATED, QUEUED, PENDING, IN_PROGRESS = "Created", "Queued", "Pending", "InProgress"
 READY, BAKING = "Ready", "Baking"
@@ -75,6 +77,24 @@ def repair_of(good: DeploymentSpec, deployment_id: str, creator: str, only: list
     return msgspec.structs.replace(
         good, deployment_id=deployment_id, creator=creator, only=only, config="", ignore_application_stop_failures=True
     )
+
+
+@dataclass(frozen=True, kw_only=True)
+class Limits:
+    """Timeouts of a rollout, in milliseconds."""
+
+    answer_ms: int = 60_000
+    """An agent that has a command sends reports or heartbeats. After this long without one, it is considered dead."""
+    step_ms_max: int = 3_600_000
+    """Maximum duration of a lifecycle event, as in CodeDeploy. Also the longest wait for a busy instance."""
+    grace_ms: int = 15_000
+    """Added to the time that the agent requests, so that the agent's own timeout report arrives first."""
+    prepare_ms: int = 1_800_000
+    """Maximum time to fetch the revision and start instances."""
+    alarms_ms: int = 2_000
+    """Interval between two checks of a deployment's alarms."""
+    late_ms: int = 1_000
+    """If a timer fires later than this after its due time, the system was down."""
 
 
 class Target(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
@@ -131,6 +151,20 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
     def command_id(self, instance: str) -> str:
         """Returns the id of the current command of an instance that is in progress."""
         return f"{self.id}/{instance}/{self.phase}.{self.targets[instance].first}"
+
+    @property
+    def has_room(self) -> bool:
+        """Whether one more instance may go out of service. In a repair, failed instances do not count."""
+        assert self.plan is not None, "a deployment has instances once it is prepared"
+        phase, busy = self.current_phase, len(self.targets)
+        failed = 0 if is_repair(self.spec) else len(self.failures)
+        failed_here = failed and sum(self.statuses[each] == FAILED for each in phase.instances)
+        return busy + failed < self.plan.down_max and busy + failed_here < phase.down_max
+
+    @property
+    def switches_back(self) -> bool:
+        """Whether it is the rollback of a blue/green deployment."""
+        return bool(self.plan and self.plan.labels) and is_repair(self.spec)
 
     @property
     def deadline_ms(self) -> int:
@@ -204,3 +238,15 @@ def without(retirement: Retirement, instances: frozenset[str]) -> Retirement:
     """Returns a retirement that leaves `instances` alone."""
     kept = [each for each in retirement.instances if each not in instances]
     return msgspec.structs.replace(retirement, instances=kept)
+
+
+def named(items: Sequence[str]) -> str:
+    """Returns the first failures or instances as text, and how many more there are."""
+    more = len(items) - _NAMED_MAX
+    return "; ".join(items[:_NAMED_MAX]) + (f"; and {more} more" if more > 0 else "")
+
+
+def still_serving(instances: Sequence[str]) -> str:
+    """Returns a sentence about new instances that could not be taken out of the traffic; empty if there are none."""
+    advice = "Remove them with `sixfold deploy forget` when the old instances are healthy"
+    return f". These new instances may still get traffic: {named(instances)}. {advice}" if instances else ""

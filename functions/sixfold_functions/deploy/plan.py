@@ -22,6 +22,8 @@ Document = Mapping[str, Any]
 
 INSTANCES_MAX = 1000
 """Number of instances that a deployment can install on; the same limit as CodeDeploy's."""
+STEPS_MAX = 10
+"""Number of steps in which traffic can move. Each has a weight for every instance, and a plan must fit into a record."""
 READY_MINUTES = 2880
 """How long a deployment stays `Ready` if the group names no time; CodeDeploy's maximum."""
 PREFIX = "CodeDeployDefault."
@@ -154,7 +156,7 @@ def in_place(plan: Plan, settings: Document, spec: DeploymentSpec, config: Docum
                 f"the configuration {plan.config} keeps all {len(each.instances)} instances in service; choose a "
                 "smaller number",
             )
-    return replace(plan, phases=phases)
+    return replace(plan, phases=phases, down_max=whole.down_max)
 
 
 def _failures_max(settings: Document, spare: int, instances: int) -> int:
@@ -233,7 +235,8 @@ def weights(percent: int, blue: Sequence[str], green: Sequence[str]) -> dict[str
 def switch_back(plan: Plan, statuses: Mapping[str, str]) -> Plan:
     """Returns the rollback of a blue/green deployment whose instances have `statuses`.
 
-    The original instances get the traffic again, and then the new ones lose it.
+    The original instances get the traffic again, and then the new ones lose it. If no original instance is healthy, the
+    last new one keeps its traffic.
     """
     blue = [each for each, label in plan.labels.items() if label == "Blue"]
     green = [each for each, label in plan.labels.items() if label == "Green"]
@@ -245,7 +248,7 @@ def switch_back(plan: Plan, statuses: Mapping[str, str]) -> Plan:
         weights=dict.fromkeys(blue, model.WEIGHT),
     )
     return Plan(
-        phases=[allow, replace(whatever, instances=green, events=[*model.BLOCK], up_min=int(bool(allow.instances)))],
+        phases=[allow, replace(whatever, instances=green, events=[*model.BLOCK], up_min=int(bool(blue)))],
         config=plan.config,
         balancer=plan.balancer,
         labels=plan.labels,

@@ -6,7 +6,6 @@ Only an operator decides about fleet and tags. What an agent says about itself i
 from __future__ import annotations
 
 import hashlib
-import ipaddress
 import secrets
 from collections.abc import Mapping
 from pathlib import Path
@@ -58,10 +57,8 @@ async def register(
     Raises UsageError for an invalid name or address.
     """
     address = (tags or {}).get(catalog.ADDRESS_TAG, "")
-    try:
-        address = address and str(ipaddress.ip_address(address))
-    except ValueError:
-        raise UsageError(f"the address is {address[:80]!r}; expected an IP address, for example 10.0.0.7") from None
+    if address and not catalog.ip_address(address):
+        raise UsageError(f"the address is {address[:80]!r}; expected an IP address, for example 10.0.0.7")
     credential = credential_of(process.data_dir, instance, fleet, address)
     async with catalog.changing(process) as known:
         document = _changed(_entry(known, instance, process.clock.now()), fleet, tags or {})

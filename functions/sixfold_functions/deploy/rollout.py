@@ -11,7 +11,6 @@ effects.
 from __future__ import annotations
 
 import itertools
-from dataclasses import dataclass
 
 from msgspec.structs import replace
 
@@ -35,7 +34,7 @@ from sixfold_events.types.deploy import (
 )
 from sixfold_functions.deploy import model
 from sixfold_functions.deploy import plan as plans
-from sixfold_functions.deploy.model import AgentCommand, Deployment, Group, Target, Timer
+from sixfold_functions.deploy.model import AgentCommand, Deployment, Group, Limits, Target, Timer
 
 GroupEvent = (
     DeploymentAccepted
@@ -46,26 +45,7 @@ GroupEvent = (
     | GroupMembershipChanged
 )
 Effect = Event | AgentCommand | Timer
-_FAILURES_NAMED_MAX = 5
 _FAILURE_CHARS_MAX = 400
-
-
-@dataclass(frozen=True, kw_only=True)
-class Limits:
-    """Timeouts of a rollout, in milliseconds."""
-
-    answer_ms: int = 60_000
-    """An agent that has a command sends reports or heartbeats. After this long without one, it is considered dead."""
-    step_ms_max: int = 3_600_000
-    """Maximum duration of a lifecycle event, as in CodeDeploy. Also the longest wait for a busy instance."""
-    grace_ms: int = 15_000
-    """Added to the time that the agent requests, so that the agent's own timeout report arrives first."""
-    prepare_ms: int = 1_800_000
-    """Maximum time to fetch the revision and start instances."""
-    alarms_ms: int = 2_000
-    """Interval between two checks of a deployment's alarms."""
-    late_ms: int = 1_000
-    """If a timer fires later than this after its due time, the system was down."""
 
 
 class _Decision:
@@ -124,8 +104,8 @@ class _Decision:
         if queued and event.signal == "stop":
             self.group = replace(self.group, queue=tuple(each for each in self.group.queue if each is not queued))
             self._finished(queued, model.STOPPED, "MANUAL_STOP", event.reason)
-        if not self._is_running(event.deployment_id):
-            return
+        if not self._is_running(event.deployment_id) or self.running.switches_back:
+            return  # halfway back, two revisions would share the traffic for ever
         match event.signal, self.running.status:
             case "stop", _:
                 wanted = "DEPLOYMENT_STOP_ON_REQUEST" if event.rollback is None else event.rollback
@@ -208,14 +188,20 @@ class _Decision:
         status = self.group.current.statuses.get(instance) if self.group.current else None
         joined = _less(self.group.joined, instance)
         if event.joined:
-            waits = status in (None, model.FAILED, model.SKIPPED) and event.at_ms >= self.group.last_good_ms
+            waits = (
+                status in (None, model.PENDING, model.FAILED, model.SKIPPED) and event.at_ms >= self.group.last_good_ms
+            )
             self.group = replace(self.group, joined=(*joined, instance) if waits else joined)
             return
         self.group = replace(self.group, joined=joined, unhealthy=self.group.unhealthy - {instance})
+        if status is None or status in model.TARGET_ENDED:
+            return
         if status == model.IN_PROGRESS:
             self._stop_agent(instance)
+        if status == model.IN_PROGRESS and not self.plan.labels:
             self._target_failed(instance, "removed from the group")
-        elif status == model.PENDING and not self.plan.labels:
+        else:
+            self._put(instance, None)
             self._move(instance, model.SKIPPED, message="removed from the group")
 
     # Decisions.
@@ -232,12 +218,11 @@ class _Decision:
         if deployment.wait_until_ms:
             return self._end_wait()
         phase = deployment.current_phase
-        down = len(deployment.targets) + (0 if model.is_repair(deployment.spec) else len(deployment.failures))
         if deployment.taken < len(phase.instances):
             instance = phase.instances[deployment.taken]
             if deployment.statuses[instance] in model.TARGET_ENDED:
                 self._set(taken=deployment.taken + 1)
-            elif down < phase.down_max and not deployment.paused:
+            elif deployment.has_room and not deployment.paused:
                 self._set(taken=deployment.taken + 1)
                 self._move(instance, model.IN_PROGRESS)
                 self._command(instance, 0)
@@ -297,8 +282,6 @@ class _Decision:
         for phase in phases:
             for instance in phase.instances:
                 planned.setdefault(instance, []).extend(phase.events)
-        if not self.running.spec.only:
-            self.group = replace(self.group, joined=tuple(each for each in self.group.joined if each not in planned))
         self._announce(
             status=model.IN_PROGRESS,
             plan=replace(plan, phases=phases),
@@ -323,7 +306,7 @@ class _Decision:
             if not model.is_repair(deployment.spec):
                 self.group = replace(self.group, last_good=deployment.spec, last_good_ms=deployment.created_ms)
             self._retire(self.plan, self.plan.after_success)
-            self._end(model.SUCCEEDED, "", _named(deployment.failures))
+            self._end(model.SUCCEEDED, "", model.named(deployment.failures))
 
     def _enter_phase(self, index: int) -> None:
         self._set(phase=index, taken=0, wait_until_ms=0)
@@ -385,7 +368,9 @@ class _Decision:
             self._fail()
 
     def _fail(self) -> None:
-        self._abort(model.FAILED, "HEALTH_CONSTRAINTS", _named(self.running.failures), rollback="DEPLOYMENT_FAILURE")
+        self._abort(
+            model.FAILED, "HEALTH_CONSTRAINTS", model.named(self.running.failures), rollback="DEPLOYMENT_FAILURE"
+        )
 
     def _abort(self, status: str, code: str, reason: str, *, rollback: bool | str) -> None:
         """Ends the running deployment early. `rollback` says whether to roll back, or names the event that does."""
@@ -397,6 +382,7 @@ class _Decision:
         for instance, before in deployment.statuses.items():
             if before == model.IN_PROGRESS:
                 self._stop_agent(instance)
+                self._withdraw_block(instance)
                 why = reason if status == model.STOPPED else "stopped, because another instance failed"
                 self._move(instance, model.FAILED, message=why)
             elif before not in model.TARGET_ENDED:
@@ -404,16 +390,23 @@ class _Decision:
         wanted = rollback in deployment.plan.rollback_on if isinstance(rollback, str) else rollback
         self._end(status, code, reason + self._roll_back(wanted=wanted))
 
+    def _withdraw_block(self, instance: str) -> None:
+        """Leaves a healthy instance in the traffic if the deployment ends while it is being taken out."""
+        blocking = self.running.current_phase.events[self.running.targets[instance].position] == "BlockTraffic"
+        if blocking and not self.plan.labels and instance not in self.group.unhealthy:
+            self.effects.append(TrafficChangeRequested(balancer=self.plan.balancer, instance=instance, action="allow"))
+
     def _roll_back(self, *, wanted: bool) -> str:
         """Queues the rollback of the running deployment, if it has one. Returns a sentence to add to the reason."""
         deployment, plan, good = self.running, self.plan, self.group.last_good
         touched = [name for name, status in deployment.statuses.items() if status != model.SKIPPED]
         undo_id, creator = model.deployment_id_of(f"{deployment.id}/rollback"), model.ROLLBACK + deployment.id
         if model.is_repair(deployment.spec):
-            # Instances that may still have traffic must not be ended.
-            serving = frozenset(name for name, status in deployment.statuses.items() if status != model.SUCCEEDED)
-            self._retire(plan, plan.after_failure and model.without(plan.after_failure, serving))
-            return ""
+            if plan.after_failure is None:
+                return ""
+            serving = [each for each in plan.after_failure.instances if deployment.statuses[each] != model.SUCCEEDED]
+            self._retire(plan, model.without(plan.after_failure, frozenset(serving)))
+            return model.still_serving(serving)
         if plan.labels and deployment.phase == 0:
             self._retire(plan, plan.after_failure)
             return ". The new instances had no traffic"
@@ -439,11 +432,17 @@ class _Decision:
             for instance, status in deployment.statuses.items():
                 if status not in model.TARGET_ENDED:
                     self._move(instance, model.FAILED if status == model.IN_PROGRESS else model.SKIPPED)
+            green = deployment.plan and deployment.plan.after_failure
+            if green and (deployment.phase or deployment.switches_back):
+                reason += model.still_serving(green.instances)
+            elif green:
+                self._retire(self.plan, green)
             self._end(model.FAILED, "INTERNAL_ERROR", reason)
 
     def _retire(self, plan: Plan, retirement: Retirement | None) -> None:
         if retirement is not None:
-            self.group = replace(self.group, unhealthy=self.group.unhealthy.difference(retirement.instances))
+            joined = tuple(each for each in self.group.joined if each not in retirement.instances)
+            self.group = replace(self.group, joined=joined, unhealthy=self.group.unhealthy - set(retirement.instances))
             event = RetirementRequested(group_id=self.group.id, balancer=plan.balancer, retirement=retirement)
             self.effects.append(event)
 
@@ -482,7 +481,7 @@ class _Decision:
     def _put(self, instance: str, target: Target | None) -> None:
         targets = dict(self.running.targets)
         if target is None:
-            del targets[instance]
+            targets.pop(instance, None)
         else:
             targets[instance] = target
         self._set(targets=targets)
@@ -491,7 +490,9 @@ class _Decision:
         self._announce(statuses={**self.running.statuses, instance: status})
         self._tell(instance, message=message, step=step)
         unhealthy = self.group.unhealthy
-        if status == model.FAILED:
+        if status == model.IN_PROGRESS and not self.plan.labels:
+            self.group = replace(self.group, joined=_less(self.group.joined, instance))
+        elif status == model.FAILED:
             self.group = replace(self.group, unhealthy=unhealthy | {instance})
         elif status == model.SUCCEEDED and instance in unhealthy:
             self.group = replace(self.group, unhealthy=unhealthy - {instance})
@@ -515,11 +516,6 @@ class _Decision:
             self.group = replace(self.group, armed_ms=due_ms)
             self.effects.append(Timer(due_ms))
         return self.group, self.effects
-
-
-def _named(failures: tuple[str, ...]) -> str:
-    more = len(failures) - _FAILURES_NAMED_MAX
-    return "; ".join(failures[:_FAILURES_NAMED_MAX]) + (f"; {more} more instances failed" if more > 0 else "")
 
 
 def _less(names: tuple[str, ...], name: str) -> tuple[str, ...]:

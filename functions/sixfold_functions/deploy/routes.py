@@ -6,7 +6,9 @@ An agent's identity comes only from its credential (`registration.py`).
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import re
+import weakref
 from collections.abc import Sequence
 
 import msgspec
@@ -31,6 +33,8 @@ SEEN_EVERY_S = 60.0
 """Minimum interval between two AgentSeen events of an agent."""
 DOWNLOADS_MAX = 16
 """Number of artifacts that a gateway sends at the same time."""
+DOWNLOADS_EACH_MAX = 2
+"""The same for one caller, so that it cannot take all turns."""
 DOWNLOAD_WAIT_S = 10.0
 """How long a download waits for its turn. Then the answer is 503, and the agent asks again."""
 DOWNLOAD_S_MAX = 600.0
@@ -66,6 +70,7 @@ class _Agents:
         self._bus = process.require_bus()
         self._seen: dict[str, float] = {}
         self._downloads = asyncio.Semaphore(DOWNLOADS_MAX)
+        self._own_downloads = weakref.WeakValueDictionary[Principal, asyncio.Semaphore]()
 
     async def commands(self, request: Request) -> Response:
         """Long poll: returns the instance's commands after an offset."""
@@ -119,26 +124,27 @@ class _Agents:
         except content_store.ObjectNotFoundError as error:
             raise Problem(404, str(error)) from error
         response = _Download(store.open(digest), media_type="application/gzip", headers={"Content-Length": str(size)})
-        response.turns = self._downloads
+        own = self._own_downloads.setdefault(principal, asyncio.Semaphore(DOWNLOADS_EACH_MAX))
+        response.turns = (own, self._downloads)
         return response
 
 
 class _Download(StreamingResponse):
     """A response that waits for its turn."""
 
-    turns: asyncio.Semaphore
+    turns: tuple[asyncio.Semaphore, ...]
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        try:
-            await asyncio.wait_for(self.turns.acquire(), DOWNLOAD_WAIT_S)
-        except TimeoutError:
-            busy = Response("many instances are downloading; ask again", 503, {"Retry-After": "1"})
-            await busy(scope, receive, send)
-            return
-        try:
+        async with contextlib.AsyncExitStack() as held:
+            try:
+                async with asyncio.timeout(DOWNLOAD_WAIT_S):
+                    for turn in self.turns:
+                        await held.enter_async_context(turn)
+            except TimeoutError:
+                busy = Response("many instances are downloading; ask again", 503, {"Retry-After": "1"})
+                await busy(scope, receive, send)
+                return
             await asyncio.wait_for(super().__call__(scope, receive, send), DOWNLOAD_S_MAX)
-        finally:
-            self.turns.release()
 
 
 def _event_of(report: messages.Report, instance: str) -> DeploymentStepReported:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from sixfold.errors import UsageError
 from sixfold.process import Process
-from sixfold_functions.deploy import rollout
+from sixfold_functions.deploy import model
 
 ANSWER = "SIXFOLD_DEPLOY_ANSWER_S"
 """Seconds without a report or heartbeat after which an instance that has a command fails; 60 by default. An agent sends
@@ -23,8 +23,8 @@ class Settings:
     """`ANSWER`. CodeDeploy gives an event five minutes to start; an agent on a long poll needs less than a second."""
 
     @property
-    def limits(self) -> rollout.Limits:
-        return rollout.Limits(answer_ms=int(self.answer_s * 1000))
+    def limits(self) -> model.Limits:
+        return model.Limits(answer_ms=int(self.answer_s * 1000))
 
 
 def read(environment: Mapping[str, str]) -> Settings:

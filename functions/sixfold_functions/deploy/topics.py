@@ -11,8 +11,6 @@ TOPICS = (
     TopicSpec(name="deploy.catalog", partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None),
     TopicSpec(name="deploy.status", partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None),
     TopicSpec(name="deploy.targets", partitions=1, retention_ms=30 * _DAY_MS),
-    # One partition, so that two requests never create the same application at the same time.
-    TopicSpec(name="deploy.requests", partitions=1),
     TopicSpec(name="deploy.agents", partitions=1, cleanup=Cleanup.COMPACT),
     TopicSpec(name="deploy.events", retention_ms=3 * _DAY_MS),
     TopicSpec(name="deploy.tasks", retention_ms=3 * _DAY_MS),
@@ -23,5 +21,5 @@ TOPICS = (
 
 async def ensure(bus: Bus) -> None:
     """Creates the topics if the system has never been started on this bus."""
-    if "deploy.catalog" not in await bus.topics():
+    if "deploy.status" not in await bus.topics():
         await bus.create_topics(TOPICS)

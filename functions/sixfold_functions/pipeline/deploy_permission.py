@@ -10,12 +10,46 @@ permissions reference".
 
 from __future__ import annotations
 
+import json
+from collections.abc import Mapping
+from typing import Any
+
 from sixfold.gateway.aws import account
-from sixfold_events.types.deploy import DeploymentRequested
+from sixfold.process import Process
+from sixfold_events import Event
+from sixfold_events.types.deploy import DeployCatalogChanged, DeploymentRequested
 from sixfold_functions.iam import client as iam
 from sixfold_functions.pipeline.model import Execution
 
 ACTION = "codedeploy:CreateDeployment"
+
+
+class GroupTags:
+    """The tags of deployment groups, which policies can name in conditions. A resource of a handler."""
+
+    def __init__(self, process: Process) -> None:
+        self._entries: dict[str, dict[str, Any]] = {}
+        self._view = process.follower("deploy.catalog", self._apply)
+
+    def _apply(self, event: Event) -> None:
+        if isinstance(event, DeployCatalogChanged) and event.entry.startswith(("application/", "group/")):
+            self._entries[event.entry] = json.loads(event.document or "{}")
+
+    async def context_of(self, request: DeploymentRequested) -> dict[str, tuple[str, ...]]:
+        """Returns the condition keys `aws:ResourceTag/…` of the request's group."""
+        await self._view.catch_up()
+        return {
+            f"aws:ResourceTag/{tag['Key']}": (tag.get("Value", ""),)
+            for group in self._entries.values()
+            if group.get("deploymentGroupName") == request.group
+            and self._entries.get(f"application/{group['applicationId']}", {}).get("applicationName")
+            == request.application
+            for tag in group.get("tags", ())
+        }
+
+    async def close(self) -> None:
+        """Stops reading the topic."""
+        await self._view.close()
 
 
 def is_free(execution: Execution) -> bool:
@@ -23,7 +57,13 @@ def is_free(execution: Execution) -> bool:
     return execution.is_operators and not _role(execution)
 
 
-def refusal(directory: iam.Directory, execution: Execution, request: DeploymentRequested, now_s: float) -> str:
+def refusal(
+    directory: iam.Directory,
+    execution: Execution,
+    request: DeploymentRequested,
+    context: Mapping[str, tuple[str, ...]],
+    now_s: float,
+) -> str:
     """Returns why `execution` may not make this deployment and how to fix that; empty if it may."""
     name, pipeline = _role(execution), execution.pipeline
     target = (
@@ -42,7 +82,7 @@ def refusal(directory: iam.Directory, execution: Execution, request: DeploymentR
             f"there is no role {name} that trusts the pipeline {pipeline}; create it with "
             f"`sixfold role create {name} --for-pipeline {pipeline} --policy FILE`"
         )
-    if iam.permits(directory, session, ACTION, target, {}, now_s).allowed:
+    if iam.permits(directory, session, ACTION, target, context, now_s).allowed:
         return ""
     return f"the policies of role {name} do not allow {ACTION} on {target}; an operator can change them"
 

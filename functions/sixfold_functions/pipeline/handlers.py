@@ -9,7 +9,12 @@ from typing import Any
 import msgspec
 
 from sixfold import Context, Retry, clock, function, publisher
-from sixfold_events.types.deploy import DeploymentFinished, DeploymentRequested, DeploymentStopRequested
+from sixfold_events.types.deploy import (
+    DeployCatalogChanged,
+    DeploymentFinished,
+    DeploymentRequested,
+    DeploymentStopRequested,
+)
 from sixfold_events.types.git import NO_COMMIT, GitPushed
 from sixfold_events.types.iam import RoleDefined
 from sixfold_events.types.pipeline import (
@@ -61,7 +66,7 @@ async def source(push: GitPushed, ctx: Context) -> None:
         *(ActionStarted, PipelineSucceeded, PipelineFailed, PipelineSuperseded),
         *(BuildRequested, DeploymentRequested, DeploymentStopRequested, ActionFailed),
     ],
-    reads=[RoleDefined],
+    reads=[RoleDefined, DeployCatalogChanged],
     tables=["lanes", "executions"],
 )
 async def advance(event: Input, ctx: Context) -> None:
@@ -94,7 +99,8 @@ async def _permitted(request: DeploymentRequested, state: State, ctx: Context) -
     if deploy_permission.is_free(execution):
         return request
     directory = await (await ctx.resource(iam.open_directory)).current()
-    reason = deploy_permission.refusal(directory, execution, request, ctx.clock.now())
+    context = await (await ctx.resource(deploy_permission.GroupTags)).context_of(request)
+    reason = deploy_permission.refusal(directory, execution, request, context, ctx.clock.now())
     if not reason:
         return request
     return ActionFailed(

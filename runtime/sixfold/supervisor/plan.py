@@ -118,6 +118,7 @@ def _is_of(name: str, wanted: str) -> bool:
 
 def _spec(settings: Settings, service: Service, options: Mapping[str, str]) -> ProcessSpec:
     words = [word for option, value in options.items() for word in (f"--{option}", value)]
+    program: tuple[str, ...]
     if service.module:
         program = (*spawn.PYTHON, service.module, "--data-dir", str(settings.data_dir))
     else:

@@ -23,7 +23,7 @@ from tests.functions.deploy.system import System, hooks, running_system
 from tests.support.waiting import eventually
 
 from sixfold.files import credentials
-from sixfold_functions.deploy import model
+from sixfold_functions.deploy import model, settings
 from sixfold_functions.deploy.revision import sources
 from sixfold_functions.iam.capability import capability as identity
 
@@ -156,6 +156,7 @@ def running_cloud(data_dir: Path) -> Iterator[Cloud]:
         port = stack.enter_context(serving("127.0.0.1", 0))
         patch = stack.enter_context(pytest.MonkeyPatch.context())
         patch.setenv(sources.S3_ENDPOINT, f"http://127.0.0.1:{port}")
+        patch.setenv(settings.ANSWER, "3600")  # a deployment to an instance without an agent stays in progress
         loop = stack.enter_context(start_blocking_portal())
         system = stack.enter_context(loop.wrap_async_context_manager(running_system(data_dir, identity)))
         account = Account(system.url, credentials.token(credentials.bootstrap(data_dir)))

@@ -224,11 +224,11 @@ def web_service(revision: str, change: Callable[[dict[str, str]], None] | None =
 
 
 def hooks(**scripts: str) -> dict[str, str]:
-    """A revision without files whose hooks are these shell commands, ten seconds each."""
+    """A revision without files whose hooks are these shell commands, a minute each."""
     spec = "version: 0.0\nos: linux\nhooks:\n"
     files = {}
     for event, script in scripts.items():
-        spec += f"  {event}:\n    - location: {event}.sh\n      timeout: 10\n"
+        spec += f"  {event}:\n    - location: {event}.sh\n      timeout: 60\n"
         files[f"{event}.sh"] = f"#!/bin/sh\n{script}\n"
     return {"appspec.yml": spec, **files}
 

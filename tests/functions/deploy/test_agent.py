@@ -23,6 +23,7 @@ import pytest_asyncio
 from tests.conftest import missing
 from tests.functions.deploy.system import System, hooks
 from tests.support.leftovers import lives
+from tests.support.patience import PATIENCE
 from tests.support.waiting import CLOCK, eventually
 
 from sixfold import clock as clocks
@@ -196,14 +197,14 @@ async def test_a_failure_names_its_script_and_has_codedeploys_code_unless_it_is_
 @pytest.mark.parametrize(
     ("script", "said"),
     [
-        pytest.param('trap "" TERM; sleep 300 & wait; sleep 300', "ran longer than 2 s and was stopped", id="too long"),
-        pytest.param("sleep 300 &", "still has its output open after 2 s; redirect", id="output left open"),
+        pytest.param('trap "" TERM; sleep 300 & wait; sleep 300', "ran longer than", id="too long"),
+        pytest.param("sleep 300 &", "still has its output open after", id="output left open"),
     ],
 )
 async def test_a_hook_that_does_not_end_is_stopped_with_all_that_it_started(
     one: System, instance: str, script: str, said: str
 ) -> None:
-    sent = await send(one, timed(hooks(AfterInstall=script), 2), instance=instance)
+    sent = await send(one, timed(hooks(AfterInstall=script), round(1 + PATIENCE)), instance=instance)
     end = await sent.end()
     assert (end.error_code, said in end.message) == ("ScriptTimedOut", True), end
     mark = f"DEPLOYMENT_ID={sent.command.deployment_id}\0".encode()
@@ -256,9 +257,10 @@ async def test_a_download_is_repeated_while_the_gateway_is_busy(one: System, mon
 
     async def busy_at_first(self: Any, *arguments: Any) -> None:
         asked.append(None)
-        monkeypatch.setattr(routes, "DOWNLOAD_WAIT_S", 0.0 if len(asked) < 3 else 10.0)
+        self.turns = (asyncio.Semaphore(len(asked) > 2),)
         await answer(self, *arguments)
 
+    monkeypatch.setattr(routes, "DOWNLOAD_WAIT_S", 0.01)
     monkeypatch.setattr(routes._Download, "__call__", busy_at_first)
     await (await send(one, hooks(AfterInstall="true # busy"))).succeeds()
     assert len(asked) == 3

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import re
 import shutil
+import socket
 import subprocess
 from collections.abc import Iterator
 from typing import Any
@@ -17,6 +16,7 @@ from tests import conftest
 from tests.clients.cases import REGION
 from tests.functions.deploy.cloud import Cloud, refusal, running_cloud, unique
 from tests.runtime.cli.commands import Sixfold
+from tests.support.patience import PATIENCE
 
 from sixfold_functions.deploy import alarms
 
@@ -86,17 +86,10 @@ def test_a_query_with_a_result_is_a_reason_to_stop_and_so_is_one_without_an_answ
 
 def test_a_server_that_never_answers_is_given_up(cloud: Cloud, monkeypatch: pytest.MonkeyPatch) -> None:
     """It accepts the connection."""
-    monkeypatch.setattr(alarms, "QUERY_S", 0.1)
-
-    async def ask() -> alarms.State:
-        with contextlib.closing(await asyncio.get_running_loop().create_server(Silent, "127.0.0.1", 0)) as server:
-            url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-            return await alarms.state_of(cloud.system.process, alarms.with_query(alarms.new_alarm("a", 0), url, ON))
-
-    class Silent(asyncio.Protocol):
-        pass
-
-    assert "did not answer within 0.1 s" in cloud.loop.call(ask).reason
+    monkeypatch.setattr(alarms, "QUERY_S", 1.0 * PATIENCE)
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        silent = alarms.with_query(alarms.new_alarm("a", 0), f"http://127.0.0.1:{server.getsockname()[1]}", ON)
+        assert "did not answer within" in cloud.loop.call(alarms.state_of, cloud.system.process, silent).reason
 
 
 def test_a_running_deployment_stops_when_its_alarms_query_gets_a_result(cloud: Cloud, prometheus: str) -> None:

@@ -101,8 +101,8 @@ def test_the_documented_policy_deploys_to_its_group_and_no_more(cloud: Cloud) ->
     created = api.create_deployment(**own, revision=SAMPLE)["deploymentId"]
     cloud.reached(created, "Failed")
     assert api.get_deployment(deploymentId=created)["deploymentInfo"]["creator"] == "user"
-    off = {"overrideAlarmConfiguration": {"enabled": False}}
-    assert "codedeploy:UpdateDeploymentGroup" in refusal(api.create_deployment, **own, revision=SAMPLE, **off)[1]
+    for more in ({"overrideAlarmConfiguration": {"enabled": False}}, {"targetInstances": {"autoScalingGroups": ["a"]}}):
+        assert "codedeploy:UpdateDeploymentGroup" in refusal(api.create_deployment, **own, revision=SAMPLE, **more)[1]
     assert refusal(api.create_deployment, **other, revision=SAMPLE)[0] == "AccessDeniedException"
     assert refusal(api.get_deployment, deploymentId=cloud.create(other))[0] == "AccessDeniedException"
     application, name = own.values()

@@ -126,7 +126,7 @@ def test_minimum_healthy_hosts_bounds_how_many_hosts_are_in_progress(cloud: Clou
     cloud.api.create_deployment_config(deploymentConfigName=one, minimumHealthyHosts={"type": "HOST_COUNT", "value": 1})
     for config, at_once in ((one, 1), ("CodeDeployDefault.AllAtOnce", 2)):
         files = hooks(AfterInstall=f'until [ -e "$INSTANCE_ROOT/{config}" ]; do sleep 0.05; done')
-        files["appspec.yml"] = files["appspec.yml"].replace("timeout: 10", "timeout: 600")
+        files["appspec.yml"] = files["appspec.yml"].replace("timeout: 60", "timeout: 600")
         created = cloud.create(group, files, deploymentConfigName=config)
         overview = cloud.reached(created, "InProgress")["deploymentOverview"]
         assert (overview["InProgress"], sum(overview.values())) == (at_once, 2)

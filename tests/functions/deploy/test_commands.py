@@ -44,7 +44,7 @@ async def bad(system: System, *words: str) -> str:
 def patient(**scripts: str) -> dict[str, str]:
     """Like `hooks`, for scripts that wait for the test."""
     files = hooks(**scripts)
-    return {**files, "appspec.yml": files["appspec.yml"].replace("timeout: 10", "timeout: 300")}
+    return {**files, "appspec.yml": files["appspec.yml"].replace("timeout: 60", "timeout: 300")}
 
 
 async def polled(system: System, instance: str, fleet: str, deployment: str) -> Command:

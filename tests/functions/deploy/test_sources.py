@@ -101,6 +101,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         self.server.heard.append((self.path, self.headers.get("Authorization", "")))
+        assert "x-amz-server-side-encryption-customer-key" not in self.headers
         status, headers, body = self.server.answer
         self.send_response_only(status)
         for name, value in {**headers, "Content-Length": str(len(body))}.items():
@@ -172,6 +173,8 @@ async def test_the_keys_for_backups_are_never_used_for_revisions(
         monkeypatch.setenv(name, "backups")
     for name in ("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"):
         monkeypatch.setenv(name, backups.url)
+    monkeypatch.setenv("AWS_SERVER_SIDE_ENCRYPTION", "sse-c")
+    monkeypatch.setenv("AWS_SSE_CUSTOMER_KEY_BASE64", "A" * 43 + "=")
     assert f"may not be read; start Sixfold with {sources.S3_ACCESS_KEY_ID}" in await refusal(process, s3("a"))
     monkeypatch.setenv(sources.S3_ACCESS_KEY_ID, "revisions")
     monkeypatch.setenv(sources.S3_SECRET_ACCESS_KEY, "secret")

@@ -262,10 +262,14 @@ async def test_the_wanted_state_outlives_haproxy_its_service_and_the_system(site
     )
     wanted = {blocked: ("MAINT", 100), other: ("UP", 7)}
     await site.shows(wanted)
+
+    async def haproxy_pid() -> int:
+        return (await site.read()).pid
+
     await control.ask(site.tree.data_dir, "stop", ["functions"])
     for victim in ("haproxy", f"deploy.balancer.{site.name}"):
         pids = {each.name: each.pid for each in (await control.ask(site.tree.data_dir, "status")).processes}
-        pid = (await site.read()).pid
+        pid = await eventually(haproxy_pid, "HAProxy answers")
         os.kill(pids.get(victim) or pid, signal.SIGKILL)
         await eventually(lambda: not leftovers.lives(pid), "HAProxy has ended")  # noqa: B023 (used at once)
         await site.shows(wanted)
@@ -277,7 +281,8 @@ async def test_the_wanted_state_outlives_haproxy_its_service_and_the_system(site
         second = await site.release("v2")
         await site.shows({blocked: ("UP", 100)})
         pids = {each.name: each.pid for each in (await control.ask(site.tree.data_dir, "status")).processes}
-        os.kill(pids["functions"] or pid, signal.SIGKILL)
+        assert pids["functions"]
+        os.kill(pids["functions"], signal.SIGKILL)
         await site.reaches(second, "Succeeded")
     assert await site.answers() == {"v2": 20}
     await site.sixfold("balancer delete NAME")
@@ -295,6 +300,13 @@ async def test_an_instance_joins_with_the_revision_and_leaves_without_a_failed_r
         await site.ended([new])
     assert set(seen) == {"v1"}
     await site.reaches(await site.release("stubborn"), "Succeeded")
+    await site.sixfold(f"register {instances[0]} --fleet elsewhere")
+
+    async def left_the_balancer() -> bool:
+        return instances[0] not in (await site.read()).servers
+
+    await eventually(left_the_balancer, "an instance that left the group has left its load balancer")
+    await site.sixfold(f"forget {instances[0]}")
     await site.sixfold("fleet delete NAME")
     await site.ended(instances)
     assert "did not start and does not end" in await site.sixfold("fleet delete production", code=2)
@@ -367,15 +379,15 @@ async def test_the_users_commands_start_a_fleet_that_waits_for_the_switch_and_ke
     [
         ("echo no room >&2; exit 3", "failed with exit code 3: no room"),
         ("echo done", "printed 'done' last; expected the instance's IP address"),
-        ("echo 127.0.0.9", "did not connect within 1 s"),
-        ("tail -f /dev/null", "did not end within 1 s"),
+        ("echo 127.0.0.9", "did not connect within"),
+        ("tail -f /dev/null", "did not end within"),
     ],
 )
 async def test_a_start_that_fails_says_why_and_leaves_nothing(
     site: Site, tmp_path: Path, start: str, reason: str
 ) -> None:
     site.name = f"web{next(NUMBERS)}"
-    timeout = 1 if "within" in reason else 60
+    timeout = 2 * PATIENCE if "within" in reason else 60
     line = f"fleet create NAME --size 1 --timeout {timeout} --start '{start}' --stop ': > {tmp_path}/$INSTANCE_ID'"
     assert reason in await site.sixfold(line, code=1)
     assert len(os.listdir(tmp_path)) == 1

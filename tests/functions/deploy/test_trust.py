@@ -13,7 +13,7 @@ import msgspec
 import pytest
 import pytest_asyncio
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from tests.functions.deploy.system import System, hooks
+from tests.functions.deploy.system import System, hooks, running_system
 from tests.support.waiting import eventually
 
 from sixfold.files import credentials
@@ -140,12 +140,19 @@ async def test_an_instance_that_was_moved_gets_no_commands_of_its_old_group(syst
         assert (await client.get(f"/deploy/artifacts/{artifact}")).status_code == 403
 
 
-async def test_downloads_take_turns(payroll: System, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("each_max", "served"), [(2, 2), (100, routes.DOWNLOADS_MAX)])
+async def test_downloads_take_turns(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, each_max: int, served: int
+) -> None:
     """Those who do not read hold their turn. The next one is told to ask again, and gets a turn that ends."""
-    artifact = await payroll.process.objects.put(random.Random(1).randbytes(32 << 20))
-    monkeypatch.setattr(routes, "DOWNLOAD_WAIT_S", 0.05)
-    operator = {"Authorization": f"Bearer {credentials.token(credentials.bootstrap(payroll.data_dir))}"}
-    async with httpx.AsyncClient(base_url=payroll.url, trust_env=False, headers=operator, timeout=60) as client:
+    monkeypatch.setattr(routes, "DOWNLOAD_WAIT_S", 0.5)
+    monkeypatch.setattr(routes, "DOWNLOADS_EACH_MAX", each_max)
+    operator = {"Authorization": f"Bearer {credentials.token(credentials.bootstrap(tmp_path))}"}
+    async with (
+        running_system(tmp_path) as own,
+        httpx.AsyncClient(base_url=own.url, trust_env=False, headers=operator, timeout=60) as client,
+    ):
+        artifact = await own.process.objects.put(random.Random(1).randbytes(32 << 20))
 
         async def begin() -> httpx.Response:
             return await client.send(client.build_request("GET", f"/deploy/artifacts/{artifact}"), stream=True)
@@ -153,8 +160,8 @@ async def test_downloads_take_turns(payroll: System, monkeypatch: pytest.MonkeyP
         async def is_served() -> bool:
             return (await client.get(f"/deploy/artifacts/{artifact}")).status_code == 200
 
-        begun = [await begin() for _ in range(routes.DOWNLOADS_MAX + 1)]
-        assert [each.status_code for each in begun] == [200] * routes.DOWNLOADS_MAX + [503]
+        begun = [await begin() for _ in range(served + 1)]
+        assert [each.status_code for each in begun] == [200] * served + [503]
         for each in begun:
             await each.aclose()
         await eventually(is_served, "a turn is free again")

@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 from typing import Any
 
+import msgspec
 import pytest
 from tests.functions.pipeline.world import World, yaml
 
 from sixfold.testing import Harness
-from sixfold_events.types.deploy import DeploymentRequested
+from sixfold_events.types.deploy import DeployCatalogChanged, DeploymentRequested
 from sixfold_events.types.iam import RoleDefined
 from sixfold_events.types.pipeline import PipelineFailed
 from sixfold_functions.policy import trust_policy
@@ -68,6 +69,20 @@ async def test_a_pipeline_deploys_what_its_role_may(
     if refusal is not None:
         assert (failed[0].stage, failed[0].action) == ("deploy", "deploy")
         assert failed[0].reason.startswith(refusal)
+
+
+@pytest.mark.parametrize(("env", "allowed"), [("test", True), ("prod", False)])
+async def test_a_policy_can_name_the_tags_of_the_group(harness: Harness, world: World, env: str, allowed: bool) -> None:
+    condition = {"StringNotEquals": {"aws:ResourceTag/env": "prod"}}
+    policy = document(Action="codedeploy:CreateDeployment", Resource="*", Condition=condition)
+    group = {"applicationId": "1", "deploymentGroupName": "production", "tags": [{"Key": "env", "Value": env}]}
+    await harness.publish(
+        msgspec.structs.replace(role("web", GROUP), policies={"own": policy}),
+        DeployCatalogChanged(entry="application/1", document='{"applicationName": "web"}'),
+        DeployCatalogChanged(entry="group/2", document=json.dumps(group)),
+    )
+    await world.run(f"role: deployer\n{BUILD}", pusher=ANN)
+    assert len(await harness.emitted(DeploymentRequested)) == allowed
 
 
 def test_a_role_that_every_pipeline_could_use_is_refused() -> None:

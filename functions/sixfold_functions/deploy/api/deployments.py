@@ -94,7 +94,8 @@ async def _check_options(request: Request, group: Document) -> None:
     names = given["applicationName"], given["deploymentGroupName"]
     config = given.get("deploymentConfigName", group["deploymentConfigName"])
     await request.allow(arn_of("deploymentconfig", config), action="codedeploy:GetDeploymentConfig")
-    if "overrideAlarmConfiguration" in given:
+    # `targetInstances` can name any instance, and becomes the group's selection.
+    if "overrideAlarmConfiguration" in given or any(given.get("targetInstances", {}).values()):
         await request.allow_group(*names, action="codedeploy:UpdateDeploymentGroup")
     if given.get("priority") == "EXPEDITED":
         await request.allow_group(*names, action="codedeploy:StopDeployment")

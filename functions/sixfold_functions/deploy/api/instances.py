@@ -6,7 +6,6 @@ credential that `sixfold deploy register` makes.
 
 from __future__ import annotations
 
-import ipaddress
 import re
 import secrets
 from collections.abc import Mapping
@@ -138,12 +137,15 @@ async def _add_tags(request: Request) -> Result:
         changed = {**instance, "tags": tags.merged(instance["tags"], request.given["tags"], "InvalidTagException")}
         counted = [each for each in changed["tags"] if each["Key"] not in (catalog.ADDRESS_TAG, catalog.ZONE_TAG)]
         at_most(counted, TAGS_MAX, f"tags on {instance['instanceName']}", "TagLimitExceededException")
-        if address := catalog.tag_of(changed, catalog.ADDRESS_TAG):  # it goes into the load balancer's configuration
-            try:
-                ipaddress.ip_address(address)
-            except ValueError:
-                message = f"The tag {catalog.ADDRESS_TAG} is {address!r}; expected an IP address"
-                raise AwsError("InvalidTagException", message) from None
+        address = catalog.tag_of(changed, catalog.ADDRESS_TAG)
+        if address and not catalog.ip_address(address):
+            raise AwsError(
+                "InvalidTagException", f"The tag {catalog.ADDRESS_TAG} is {address!r}; expected an IP address"
+            )
+        if "launchedFor" in instance and address != catalog.tag_of(instance, catalog.ADDRESS_TAG):
+            # The fleet's stop command gets this address.
+            message = f"Sixfold started {instance['instanceName']}, so its tag {catalog.ADDRESS_TAG} cannot be changed"
+            raise AwsError("InvalidTagException", message)
         changes.append(("instance", instance["instanceName"], changed))
     await request.commit(*changes)
     return {}

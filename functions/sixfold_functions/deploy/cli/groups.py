@@ -171,8 +171,10 @@ def _set_switch(
 
 def _percentages(text: str) -> list[int]:
     found = [int(each) for each in text.split(",")] if re.fullmatch(r"[1-9][0-9]?(,[1-9][0-9]?)*", text) else []
-    if not found or found != sorted(set(found)):
-        raise UsageError(f"--steps is {text[:80]!r}; expected rising percentages from 1 to 99, for example 10,50")
+    if not 0 < len(found) <= plan.STEPS_MAX or found != sorted(set(found)):
+        raise UsageError(
+            f"--steps is {text[:80]!r}; expected up to {plan.STEPS_MAX} rising percentages from 1 to 99, such as 10,50"
+        )
     return found
 
 

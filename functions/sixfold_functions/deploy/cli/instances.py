@@ -110,10 +110,12 @@ def register(
 def forget(ctx: typer.Context, instance: InstanceArgument, as_json: output.JsonOption = False) -> None:
     """Remove a dead instance from its groups, with its tags and its instance profile.
 
-    If its agent connects again, the instance returns to its fleet and gets the last good revisions.
+    An instance that Sixfold started is ended. Any other returns to its fleet if its agent connects again, and gets the
+    last good revisions.
 
     Example:  sixfold deploy forget i-1
     """
+    from sixfold_functions.deploy import fleet
     from sixfold_functions.iam.client import disassociate_profile
 
     async def remove() -> None:
@@ -123,6 +125,10 @@ def forget(ctx: typer.Context, instance: InstanceArgument, as_json: output.JsonO
                 named = ", ".join(known[:50]) or "none"
                 raise UsageError(f"there is no instance {instance!r}; registered instances: {named}")
             await disassociate_profile(process, [instance])
+            try:
+                await fleet.terminate(process, [instance])
+            except fleet.FleetError as error:
+                output.errors.print(output.literal(f"warning: {error}. End its machine by hand"))
             await catalog.write(process, ("instance", instance, None))
 
     base.run(remove())

@@ -286,7 +286,7 @@ def stop(
     """
 
     async def ask(process: Process) -> None:
-        found = (await client.history(process)).get(deployment)
+        found = await _steerable(process, deployment)
         await client.signal(process, found, "stop", source=SOURCE, reason="stopped by an operator", rollback=rollback)
 
     shared.run(ctx, ask)
@@ -301,7 +301,7 @@ def pause(ctx: typer.Context, deployment: DeploymentArgument, as_json: output.Js
     """
 
     async def ask(process: Process) -> None:
-        found = (await client.history(process)).get(deployment)
+        found = await _steerable(process, deployment)
         if found.status == model.QUEUED:
             raise UsageError(f"deployment {deployment} has not begun: it {found.reason}. Pause that one, or stop this")
         await client.signal(process, found, "pause", source=SOURCE)
@@ -328,6 +328,14 @@ def continue_(ctx: typer.Context, deployment: DeploymentArgument, as_json: outpu
     _requested("Continuation", deployment, as_json=as_json)
 
 
+async def _steerable(process: Process, deployment: str) -> DeploymentChanged:
+    """Returns a deployment. Raises UsageError if it moves the traffic of a blue/green deployment back."""
+    found = (await client.history(process)).get(deployment)
+    if found.blue_green and found.creator.startswith(model.ROLLBACK) and found.status not in model.ENDED:
+        raise UsageError(f"deployment {deployment} moves the traffic back, and cannot end halfway; wait for its end")
+    return found
+
+
 def _requested(what: str, deployment: str, *, as_json: bool) -> None:
     output.show(
         {"deployment": deployment, "requested": True},
@@ -350,11 +358,11 @@ def rollback(
     """
 
     async def ask(process: Process) -> DeploymentChanged:
-        found = (await client.history(process)).get(deployment)
+        found = await _steerable(process, deployment)
         if found.status not in model.ENDED:
             await client.signal(process, found, "stop", source=SOURCE, reason="undone by an operator", rollback=True)
             found = await _ended(process, found, timeout_s, quiet=True)
-            if found.status != model.SUCCEEDED and not found.rollback_id:  # there is nothing to undo
+            if found.status != model.SUCCEEDED and not found.rollback_id:
                 return found
             if found.rollback_id:
                 undo = await client.accepted(process, found.rollback_id)
@@ -363,7 +371,7 @@ def rollback(
         return await _ended(process, undo, timeout_s, quiet=as_json) if wait else undo
 
     found = shared.run(ctx, ask)
-    if found.deployment_id == deployment:
+    if found.deployment_id == deployment and (found.blue_green or not found.targets):  # nothing had changed
         output.show(found, as_json=as_json, render=lambda: _outcome(found))
     else:
         _report(found, as_json=as_json)

@@ -233,6 +233,7 @@ def _s3_store(bucket: str) -> S3Store:
             "region": region,
             "virtual_hosted_style_request": False,
             "skip_signature": not key,
+            "server_side_encryption": "AES256",  # or AWS_SSE_CUSTOMER_KEY_BASE64 would be sent with each read
         },
         credential_provider=lambda: credential,
         client_options={"allow_http": endpoint.startswith("http://"), "timeout": f"{_DOWNLOAD_S_MAX}s"},

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -57,7 +56,7 @@ class Balancer(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
             ("the name", self.name, servers.NAME.fullmatch(self.name), name),
             ("the backend", self.backend, servers.NAME.fullmatch(self.backend), name),
             ("the socket", self.socket, reachable, "an absolute path or HOST:PORT"),
-            ("the host", self.host, ip_address(self.host), "an IP address"),
+            ("the host", self.host, catalog.ip_address(self.host), "an IP address"),
             ("the port", self.port, 0 < self.port < 65536, port),
             ("the instance port", self.instance_port, 0 < self.instance_port < 65536, port),
             ("the health path", self.health_path, _PATH.fullmatch(self.health_path), "a URL's path such as /health"),
@@ -96,14 +95,6 @@ class Balancer(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
 def balancers(known: catalog.Catalog) -> dict[str, Balancer]:
     """Returns the load balancers by name."""
     return {name: msgspec.convert(each, Balancer) for name, each in sorted(known.all("balancer").items())}
-
-
-def ip_address(text: str) -> str:
-    """Returns an IP address in its normal form; empty if `text` is none."""
-    try:
-        return "" if "%" in text else str(ipaddress.ip_address(text))  # the zone after a % may be any text
-    except ValueError:
-        return ""
 
 
 def endpoint(address: str, port: int) -> str:

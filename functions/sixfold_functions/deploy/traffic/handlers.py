@@ -99,7 +99,7 @@ async def _ask_instances(balancer: Balancer, pool: Pool, known: catalog.Catalog,
     turns = asyncio.Semaphore(PROBES_MAX)
 
     async def ask(name: str, change: servers.Change) -> None:
-        address = balancers.ip_address(catalog.tag_of(known.all("instance").get(name, {}), catalog.ADDRESS_TAG))
+        address = catalog.ip_address(catalog.tag_of(known.all("instance").get(name, {}), catalog.ADDRESS_TAG))
         addresses[name] = address and balancers.endpoint(address, balancer.instance_port)
         if address and change.request.action == "allow" and not change.switched:
             async with turns:
