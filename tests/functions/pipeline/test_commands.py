@@ -76,7 +76,7 @@ def test_an_execution_that_runs_is_stopped_and_the_newest_one_begins(sixfold: Si
     first, (superseded, _), (newest, _) = asyncio.run(happen())
     assert first == ("Failed", "deploy was stopped by operator:cli")
     asked = json.loads(sixfold.good("tail", "deploy.requests", "--json").splitlines()[0])["data"]
-    stopped = json.loads(sixfold.good("tail", "deployment.stop.requested", "--json"))["data"]
+    stopped = json.loads(sixfold.good("tail", "deploy.requests", "--json").splitlines()[1])["data"]
     assert stopped["deployment_id"] == asked["deployment_id"], "the deployment is stopped, too"
     assert (superseded, newest) == ("Superseded", "InProgress")
     refused = sixfold.bad("pipeline", "stop", running, code=2)
