@@ -46,8 +46,9 @@ demo: $(STAMP) ## Run the whole system once, from push to deployment (BUS=embedd
 test: $(STAMP) lint types imports ## Check style, types and layers, then run the tests of up to ten seconds each
 	$(PYTEST) -m "not containers and not slow" --junitxml=$(REPORTS)/tests.xml
 
+# Each of the longer tests runs whole systems or brokers. More than two at a time starve each other.
 test-all: test ## The same, then the longer tests and those in containers
-	$(PYTEST) -m "slow and not containers" --junitxml=$(REPORTS)/slow.xml
+	$(PYTEST) --numprocesses 2 -m "slow and not containers" --junitxml=$(REPORTS)/slow.xml
 	$(BIN)/python -m pytest -m containers --junitxml=$(REPORTS)/containers.xml
 
 lint: $(STAMP) ## Check style and format

@@ -45,7 +45,7 @@ GUARDS = ("vault=2.0.1", "cosign=3.0.4")
 """As above: who keeps other people's secrets, and who signs their releases."""
 JAVASCRIPT = Path(__file__).parent / "javascript"
 VECTORS = "json_web_signature_test.json"
-FETCH_TIMEOUT_S = 300
+FETCH_TIMEOUT_S = 900
 
 
 def python_of(name: str) -> str:

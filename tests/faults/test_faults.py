@@ -21,7 +21,7 @@ def run(folder: Path, *words: str) -> tuple[int, dict[str, Any], str]:
     """`python -m tests.faults …`: its exit code, its summary and all that it said."""
     command = [sys.executable, "-m", "tests.faults", "--folder", str(folder / "run"), *words]
     done = subprocess.run(command, cwd=ROOT, env=os.environ, capture_output=True, text=True, timeout=580, check=False)
-    assert done.stdout, done.stderr
+    assert done.stdout.endswith("}\n"), done.stdout + done.stderr
     return done.returncode, json.loads(done.stdout.splitlines()[-1]), done.stdout + done.stderr
 
 

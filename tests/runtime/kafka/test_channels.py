@@ -68,6 +68,24 @@ async def test_the_last_sent_record_is_sent_again_after_a_disconnect(
         await names.delete_all(place)
 
 
+async def test_the_last_record_is_sent_again_with_growing_waits_however_long_the_broker_is_away() -> None:
+    waits: list[float] = []
+
+    async def sleep(seconds: float) -> None:
+        waits.append(seconds)
+
+    async def refuse(_: object) -> str:
+        outbox._last = outbox._last if next(attempts) else None
+        return "refused"
+
+    attempts, clock = iter(range(7, -1, -1)), SimpleNamespace(monotonic=lambda: 3600.0, sleep=sleep)
+    outbox = channel.Outbox("nowhere:9092", cast("Any", None), cast("Any", clock), KafkaSettings())
+    outbox._last = NewRecord("t", b"1", partition=0)
+    with mock.patch.multiple(outbox._brokers, open=refuse, forget=lambda _: None, to=lambda _: None):
+        await outbox._reach()
+    assert waits == [0.05, 0.1, 0.2, 0.4, 0.8, 1.0, 1.0]
+
+
 async def test_a_broker_that_does_not_answer_in_time_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(raw_protocol, "LOOK_S", 0.05)
     heard: asyncio.Queue[asyncio.StreamWriter] = asyncio.Queue()

@@ -339,12 +339,12 @@ class Outbox:
 
     async def _reach(self) -> None:
         """Connects and sends the last record."""
+        if self._clock.monotonic() - self._sent_at > STEADY_S:
+            self._again_s = 0.0
         while self._last is not None:
             record = self._last
             assert record.partition is not None
             place = TopicPartition(record.topic, record.partition)
-            if self._clock.monotonic() - self._sent_at > STEADY_S:
-                self._again_s = 0.0
             if self._again_s:
                 await self._clock.sleep(self._again_s)
             self._again_s = min(2 * self._again_s or self._settings.retry_backoff_ms / 1000, AGAIN_MAX_S)

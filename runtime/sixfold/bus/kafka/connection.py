@@ -269,6 +269,27 @@ async def shielded(step: Coroutine[Any, Any, _T]) -> _T:
         raise
 
 
+RECONNECT_S = 0.25
+"""Wait after a failed connection while a client has none to any broker."""
+
+
+def _slow_reconnects(network: Any) -> None:
+    """Makes aiokafka's inner client wait between its attempts to reach a cluster that is down.
+
+    aiokafka 0.14 has no reconnect backoff. Each request tries again after `retry_backoff_ms`, which is short for the
+    sake of latency. A few processes then take the processor time that a broker on the same machine needs to start.
+    """
+    connect = network._get_conn
+
+    async def connect_or_wait(*arguments: Any, **options: Any) -> Any:
+        found = await connect(*arguments, **options)
+        if found is None and not any(each.connected() for each in network._conns.values()):
+            await asyncio.sleep(RECONNECT_S)
+        return found
+
+    network._get_conn = connect_or_wait
+
+
 async def start(client: Any, timeout_s: float) -> None:
     """Opens an aiokafka client.
 
@@ -282,6 +303,7 @@ async def start(client: Any, timeout_s: float) -> None:
             await asyncio.wait({task}, timeout=CANCEL_S)
             raise TimeoutError
         task.result()
+        _slow_reconnects(getattr(client, "_client", None) or client.client)
     except asyncio.CancelledError:
         await asyncio.wait({task}, timeout=OPENING_S)
         raise
