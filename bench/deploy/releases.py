@@ -229,13 +229,24 @@ async def under_load(releases: int, requests_min: int) -> dict[str, float]:
                 )
             )
             os.kill(pid, signal.SIGKILL)
+            while _has_sockets(pid):  # noqa: ASYNC110 (it is not our child)
+                await asyncio.sleep(0)
+            before = site.sent
             await site.until_sent(site.sent + 3000)
+        # A request that the service had received but not yet read has no handler.
+        own = sum(each < before and site.handlers.get(each, pid) == pid for each in site.failed)
         return {
             **found,
-            "failed_at_dead_instance": sum(site.handlers.get(each) == pid for each in site.failed),
-            "failed_beside_dead_instance": sum(site.handlers.get(each) != pid for each in site.failed),
+            "failed_at_dead_instance": own,
+            "failed_beside_dead_instance": len(site.failed) - own,
             "handled_twice": sum(count > 1 for count in site.handled.values()),
         }
+
+
+def _has_sockets(pid: int) -> bool:
+    with contextlib.suppress(OSError):
+        return bool(os.listdir(f"/proc/{pid}/fd"))
+    return False
 
 
 async def crashes(count: int, seed: int) -> dict[str, float]:
