@@ -2,6 +2,9 @@
 
 The membership topic keeps all announcements. The last one is not always the newest membership, because a writer that
 was replaced may have published after the next writer. Use `Listener` to follow changes, and `load` to read once.
+
+The topic also keeps each node's first acknowledgement to a writer. From it, a node with an empty log learns that it is
+not new, but has lost its log.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from sixfold import errors
 from sixfold.bus import reader
 from sixfold.bus.base import LATEST, Bus, Consumer, Record, TopicPartition
 from sixfold_events.type_registry import TypeRegistry
-from sixfold_events.types.volume import VolumeMembersAnnounced, VolumeReplaceRequested
+from sixfold_events.types.volume import VolumeMembersAnnounced, VolumeNodeAcknowledged, VolumeReplaceRequested
 from sixfold_functions.volume import topics
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.protocol.membership import FIRST, Membership, of_event
@@ -36,11 +39,13 @@ class MembershipView:
         """All places that writers ever assigned to nodes."""
         self.requests: dict[str, VolumeReplaceRequested] = {}
         """Replacement requests without an answer by their ids, oldest first."""
+        self.registered: set[str] = set()
+        """Nodes that have acknowledged anything to a writer."""
 
     def hear(self, record: Record) -> VolumeMembersAnnounced | VolumeReplaceRequested | None:
         """Applies a record of the membership topic.
 
-        Returns its event, or None if the record is not about the members of this volume.
+        Returns its event if it is an announcement or a request for this volume, else None.
         """
         event = topics.decoded(self._registry, record)
         if isinstance(event, VolumeMembersAnnounced) and event.volume == self._volume:
@@ -53,6 +58,8 @@ class MembershipView:
         if isinstance(event, VolumeReplaceRequested) and event.volume == self._volume:
             self.requests[event.request_id] = event
             return event
+        if isinstance(event, VolumeNodeAcknowledged) and event.volume == self._volume:
+            self.registered.add(event.copy)
         return None
 
 

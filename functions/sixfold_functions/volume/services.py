@@ -132,7 +132,8 @@ async def run_storage(process: Process) -> None:
     pace = scrub.pace_of(process.options.get("scrub-mb-per-s") or os.environ.get(scrub.RATE))
     bus, disk, folder = process.require_bus(), OsDisk(), folder_of(process.data_dir, volume, name)
     await bus.create_topics(topics.specs(volume))
-    announced = (await discovery.load(bus, process.registry, volume))[0].membership
+    view, _ = await discovery.load(bus, process.registry, volume)
+    announced = view.membership
     place = announced.place(name)
     if place is None:
         raise errors.UsageError(f"--copy {name!r}: expected one of {', '.join(announced.members)}")
@@ -185,7 +186,15 @@ async def run_storage(process: Process) -> None:
         keys = KeyService(copy, custodian, clock=process.clock)
         keys.begin()
         service = StorageService(
-            bus, copy, place, left=left, keys=keys, registry=process.registry, clock=process.clock, pace=pace
+            bus,
+            copy,
+            place,
+            registered=name in view.registered,
+            left=left,
+            keys=keys,
+            registry=process.registry,
+            clock=process.clock,
+            pace=pace,
         )
         async with _shared_records_connected(process, copy):
             await service.run(process.stopping, process.ready)

@@ -322,3 +322,38 @@ async def test_an_emptied_copy_counts_for_nothing_before_it_is_level(aged: Insid
         assert await aged.state_of("b1") == "up"
         await aged.start("a2", "c1")
         await eventually(lambda: aged.is_level(81), "all six are level")
+
+
+async def test_a_copy_that_lost_its_folder_joins_although_its_partition_has_the_first_record(tmp_path: Path) -> None:
+    async with inside.opened(tmp_path) as volume:
+        await volume.start(*placement.COPIES)
+        await volume.stop(*placement.COPIES)  # empty logs alone are no loss
+        await volume.start(*placement.COPIES[:5])
+        async with volume.writer(settings=PATIENT) as writer:
+            await writer.append([b"one"])
+        await volume.lose("b1")
+        await volume.start("b1", "c2")
+        assert await volume.state_of("b1") == "joining"
+        assert await volume.state_of("c2") != "joining", "it starts late, but has acknowledged nothing"
+        async with volume.writer(settings=PATIENT):
+            await eventually(lambda: volume.is_level(1), "b1 counts again")
+
+
+async def test_four_lost_folders_stop_a_volume_until_an_operator_trusts_the_partitions(tmp_path: Path) -> None:
+    async with inside.opened(tmp_path) as volume:
+        await volume.start(*placement.COPIES)
+        await volume.append_each([b"one"])
+        lost = placement.COPIES[:4]
+        for copy in lost:
+            await volume.lose(copy)
+        await volume.start(*lost)
+        with pytest.raises(QuorumLostError, match="bring their folders back, or use sixfold volume restore"):
+            async with volume.writer(settings=WriterSettings(takeover_timeout_s=2.0)):
+                pass
+        for copy in lost:
+            await volume.lose(copy)
+        await volume.close()
+        await volume.bus.delete_topic(placement.topics(volume.name).membership)
+        await volume.start(*placement.COPIES)
+        await volume.append_each([b"two"])
+        assert await volume.read() == [b"one", b"two"]

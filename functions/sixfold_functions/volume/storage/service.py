@@ -196,13 +196,16 @@ class StorageService:
         copy: StorageNode,
         place: placement.Place,
         *,
+        registered: bool,
         left: disk.FreeSpace,
         keys: KeyService,
         registry: TypeRegistry,
         clock: clocks.Clock,
         pace: scrub.ScrubRate | None = None,
     ) -> None:
+        """`registered` tells whether the membership topic has an acknowledgement of this node."""
         name, volume = copy.node.copy, copy.node.volume
+        self._registered = registered
         self._bus = bus
         self._copy, self._room = copy, left
         self._keys = keys
@@ -274,15 +277,16 @@ class StorageService:
     async def _start_offset(self) -> int:
         """Returns the bus offset from which the node continues to read the writer's batches.
 
-        That is the offset in the node's own log, unless the broker no longer has it. A node with an empty log is marked
-        as joining if it cannot get all records from the bus.
+        That is the offset in the node's own log, unless the broker no longer has it. A node that lost its log, or that
+        cannot get all records from the bus, is marked as joining.
         """
         kept = await self._bus.offsets(self._redo)
         position = self._copy.position
         new = self._copy.node.copy not in placement.COPIES
-        if position == 0 and not self._copy.node.epoch and (kept.start > 0 or new):
-            # The log is empty and the partition lacks the first records. Either they were deleted and it is unknown
-            # what this node had acknowledged, or the node is new.
+        lacks_first = position == 0 and not self._copy.node.epoch and (kept.start > 0 or new)
+        # Reading the whole partition again is not enough: it may lack records that the node had acknowledged.
+        lost_log = self._registered and not self._has_heard_writer()
+        if lacks_first or lost_log:
             self._log.warning(
                 "the copy is new or lost its log; it gets all records from the others before it counts",
                 action="volume.copy.joining",
@@ -298,11 +302,23 @@ class StorageService:
             return kept.start  # records read twice are detected by epoch and LSN
         return max(position, kept.start)
 
+    def _has_heard_writer(self) -> bool:
+        """Whether the node's log has an epoch of a writer. A restored volume begins with an epoch of no writer."""
+        node = self._copy.node
+        return node.epoch > (node.origin.epoch if node.origin is not None else 0)
+
+    async def _register(self) -> None:
+        """Stores the node's first acknowledgement to a writer in the membership topic. Call it before sending any."""
+        if not self._registered and self._has_heard_writer():
+            await self._publish(self._record(self._copy.node.acknowledgement(), self._topics.membership))
+            self._registered = True
+
     async def _consume(self, redo: Channel) -> None:
         while not self._copy.node.removed:
             wait_s = clocks.until_tick_s(self._clock.monotonic(), topics.RECEIVE_S)
             for group in grouped(await topics.received(redo, self._clock, wait_s=wait_s)):
                 self._ack = self._copy.consume(group)  # replaces an older one that `_send_acks` has not sent yet
+                await self._register()
                 await redo.send(self._acks.record(self._ack, 0))
         discovery.log_removed(self._log, self._copy.node.membership)
 
@@ -326,6 +342,7 @@ class StorageService:
             await self._ack_due.wait()
             self._ack_due.clear()
             if self._ack is not None:
+                await self._register()
                 await redo.send(self._acks.record(self._ack, 0))
 
     def _record(self, event: Event, topic: str, partition: int = 0) -> NewRecord:
@@ -384,6 +401,7 @@ class StorageService:
         A reply to another node goes to that node's `partition` of the request topic. With -1, it goes to the reply
         topic that all clients read.
         """
+        await self._register()  # a reply contains an acknowledgement
         try:
             if partition < 0:
                 await self._publish(self._record(answer, self._topics.node_replies))

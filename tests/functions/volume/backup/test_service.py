@@ -272,6 +272,17 @@ async def test_copies_without_the_past_are_never_taken_for_an_empty_volume(
         assert (await writer.append([b"new"])).first_lsn == 61
 
 
+async def test_a_copy_that_is_restored_again_after_appends_joins(past: Archive, again: InsideVolume) -> None:
+    await restore(again, past)
+    await again.start(*placement.COPIES)
+    await again.append_each([b"new"])
+    await again.lose("a1")
+    await again.start("a1")
+    assert await again.state_of("a1") == "joining"
+    async with again.writer():
+        await eventually(lambda: again.is_level(61), "it counts again")
+
+
 async def test_a_copy_of_another_moment_is_refused(past: Archive, again: InsideVolume) -> None:
     await restore(again, past)
     shutil.rmtree(again.folder("a1"))
