@@ -163,14 +163,20 @@ class Client:
 
     async def _read(self, started: asyncio.Future[None]) -> None:
         partition = TopicPartition(topics.REPLIES.name, self._partition)
+        position: int | None = None
         while True:
             try:
                 async with self._bus.assign([partition], start=LATEST) as consumer:
+                    if position is None:
+                        position = consumer.position(partition)
+                    elif position < consumer.position(partition):  # replies were stored during the reconnection
+                        await consumer.seek(partition, position)
                     if not started.done():
                         started.set_result(None)
                     async for records in reader.follow(consumer):
                         for record in records:
                             self._take(record)
+                            position = record.offset + 1
             except BusError as error:
                 if not started.done():
                     started.set_exception(error)

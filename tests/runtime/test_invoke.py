@@ -6,14 +6,17 @@ import asyncio
 import base64
 import datetime
 import json
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
-from tests.support.waiting import deliver
+from tests.support.waiting import deliver, eventually
 
 from sixfold import App, Batch, BatchContext, Context, Event, PermanentError, Retry, TemporaryError, function
+from sixfold.bus import reader
+from sixfold.bus.base import BusUnavailableError, Consumer, Record
 from sixfold.clock import SystemClock
 from sixfold.context import UndeclaredEmitError
 from sixfold.devtools.invoke import invoke, invoke_from
@@ -253,6 +256,22 @@ async def test_a_failed_request_raises_at_once_and_an_unanswered_one_times_out()
         with pytest.raises(RequestTimeoutError, match="may still be handled"):
             await client.request(Question(number=13), timeout_s=0.3)
         assert len(await harness.dead_letters(double)) == 1
+
+
+async def test_a_reply_that_is_stored_while_the_client_reconnects_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    follow = reader.follow
+
+    async def fail_once(consumer: Consumer) -> AsyncIterator[list[Record]]:
+        monkeypatch.setattr(reader, "follow", follow)
+        await eventually(lambda: harness.records("system.replies"), "the reply is stored")
+        yield []
+        raise BusUnavailableError("the connection is lost")
+
+    monkeypatch.setattr("sixfold.request_reply.RETRY_S", 0.0)
+    async with Harness(double, events=[RequestFailed]) as harness:
+        monkeypatch.setattr(reader, "follow", fail_once)
+        async with Client(harness.bus, harness.process.registry) as client:
+            assert await client.request(Question(number=1), timeout_s=20) == Answer(number=2, asked=1)
 
 
 async def test_an_undeclared_reply_stops_the_function() -> None:
