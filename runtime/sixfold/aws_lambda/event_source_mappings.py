@@ -192,19 +192,30 @@ class _Running:
             reported.remove(self._run)
 
     async def _run_on(self) -> None:
+        log, counters = structlog.get_logger().bind(mapping=self.mapping.uuid), self._run.counters
+        wait_s = AGAIN_S
         while not self._stopping.is_set():
             try:
                 await runner.create_topics(self._process.require_bus(), [self._made])
+                counters.halted = ""
                 await self._run.run(self._stopping)
                 return
             except BusError as error:
-                structlog.get_logger().warning(
+                wait_s = AGAIN_S
+                log.warning(
                     "bus unavailable; the event source mapping will be retried",
                     action="lambda.mapping.waiting",
                     why=str(error),
                 )
-                with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._stopping.wait(), AGAIN_S)
+            except Exception as error:
+                wait_s = min(2 * wait_s, runner.RESTART_MAX_S)
+                counters.restarts += 1
+                counters.halted = f"it cannot start and will be retried: {type(error).__name__}: {error}"
+                log.exception(
+                    "an event source mapping failed and will be retried", action="lambda.mapping.failed", wait_s=wait_s
+                )
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._stopping.wait(), wait_s)
 
     async def stop(self) -> None:
         """Finishes running batches, commits, and stops."""

@@ -8,6 +8,7 @@ import datetime
 import json
 from collections.abc import AsyncIterator
 from typing import Any
+from unittest import mock
 
 import pytest
 from tests.runtime.lambdas.conftest import Served
@@ -238,3 +239,18 @@ async def test_a_mapping_runs_and_follows_its_changes(served: Served) -> None:
         await eventually(joined, "the mapping that is left runs after a restart")
     assert numbers()[:4] == [2, 3, -9, 4]
     assert set(numbers()[4:]) == {7}
+
+
+async def test_a_mapping_that_cannot_start_says_why_and_is_retried(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await served.bus.create_topics([TopicSpec(name="orders", partitions=1)])
+    await served.bus.publish([order(1)])
+    await served.call(CREATE, FunctionName="worked", **BODY)
+    counters = (await served.process.resources.get(runner.RunningFunctions)).counters
+    async with working(served):
+        with monkeypatch.context() as patch:
+            patch.setattr(runner.FunctionRunner, "run", mock.AsyncMock(side_effect=OSError("no space")))
+            await eventually(lambda: counters and "OSError: no space" in counters[0].halted, "its state has the error")
+        await eventually(told, "it handles the record")
+        assert not counters[0].halted
