@@ -110,7 +110,7 @@ def _record(cls: type[Any], namespace: str, seen: dict[Any, str]) -> Schema:
         if aliases := options_of(hints[info.name]).aliases:
             field["aliases"] = list(aliases)
         if not info.required:
-            field["default"] = _default(_default_of(info), field["type"])
+            field["default"] = _default(_default_of(info), field["type"], hints[info.name])
         fields.append(field)
     schema: Schema = {"type": "record", "name": cls.__name__, "namespace": namespace, "fields": fields}
     if doc := summary_of(cls):
@@ -193,12 +193,12 @@ def _unknown_of(cls: type[enum.Enum]) -> str | None:
         return None
 
 
-def _default(value: Any, avro_type: Any) -> Any:
+def _default(value: Any, avro_type: Any, hint: Any) -> Any:
     if isinstance(avro_type, list) and value is not None:
         raise EventDefinitionError(
             f"an Optional field's default must be None (Avro takes the union's first type), found {value!r}"
         )
-    return _json_of(_datum_of(value), avro_type)
+    return _json_of(_datum_of(value), hint)
 
 
 def _default_of(info: msgspec.structs.FieldInfo) -> Any:
@@ -210,7 +210,7 @@ def _datum_of(value: Any) -> Any:
     return msgspec.to_builtins(value, builtin_types=_BUILTIN)
 
 
-def _json_of(datum: Any, avro_type: Any = None) -> Any:
+def _json_of(datum: Any, hint: Any) -> Any:
     """Converts a field's default value to the JSON form that an Avro schema needs.
 
     Bytes become Latin-1 text. Dates become a number of days, and times a number of microseconds.
@@ -232,11 +232,32 @@ def _json_of(datum: Any, avro_type: Any = None) -> Any:
     if isinstance(datum, datetime.time):
         return (datetime.datetime.combine(_EPOCH, datum) - _EPOCH.replace(tzinfo=None)) // _MICROSECOND
     if isinstance(datum, decimal.Decimal):
-        unscaled = int(datum.scaleb(avro_type["scale"]))
+        options = options_of(_without_none(hint))
+        if not options.precision:
+            raise EventDefinitionError(f"expected a default of type {hint}, found {datum!r}; change one of them")
+        unscaled = int(datum.scaleb(options.scale))
         return unscaled.to_bytes(unscaled.bit_length() // 8 + 1, "big", signed=True).decode("latin-1")
     if isinstance(datum, dict):
-        return {name: _json_of(value) for name, value in datum.items()}
-    return [_json_of(value) for value in datum] if isinstance(datum, list) else datum
+        return {name: _json_of(value, _part_of(hint, name)) for name, value in datum.items()}
+    return [_json_of(value, _part_of(hint)) for value in datum] if isinstance(datum, list | tuple) else datum
+
+
+def _without_none(hint: Any) -> Any:
+    if typing.get_origin(hint) in (typing.Union, types.UnionType):
+        return next(arg for arg in typing.get_args(hint) if arg is not types.NoneType)
+    return hint
+
+
+def _part_of(hint: Any, name: str = "") -> Any:
+    """The type hint of the items of a list, tuple or dict, or of the field `name` of a Struct. None for other types."""
+    hint = _without_none(hint)
+    origin, args = typing.get_origin(hint), typing.get_args(hint)
+    if origin is typing.Annotated:
+        return _part_of(args[0], name)
+    if origin in (list, tuple, dict):
+        return args[1] if origin is dict else args[0]
+    fields = msgspec.structs.fields(hint) if isinstance(hint, type) and issubclass(hint, msgspec.Struct) else ()
+    return next((info.type for info in fields if info.encode_name == name), None)
 
 
 _MICROSECOND = datetime.timedelta(microseconds=1)

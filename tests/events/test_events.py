@@ -12,6 +12,7 @@ from decimal import Decimal
 from pathlib import Path
 from types import GenericAlias
 from typing import Annotated, Any, Literal
+from unittest import mock
 
 import msgspec
 import pytest
@@ -133,6 +134,33 @@ def test_a_field_that_avro_cannot_hold_is_refused_with_the_fix(cls: type[Event],
     """At the first use of the class. So is an encrypted field that would leak."""
     with pytest.raises(EventDefinitionError, match=message):
         avro.codec(cls)
+
+
+Money = Annotated[Decimal, Field(precision=4, scale=2)]
+
+
+class Price(msgspec.Struct, frozen=True, rename="upper"):
+    net: Money | None
+
+
+@pytest.mark.parametrize(
+    ("hint", "default", "written"),
+    [
+        (list[Money], [Decimal("0.65")], ["A"]),
+        (tuple[Money, ...], (Decimal("0.65"),), ["A"]),
+        (dict[str, Money], {"a": Decimal("0.65")}, {"a": "A"}),
+        (Price, Price(Decimal("0.65")), {"NET": "A"}),
+    ],
+)
+def test_a_decimal_inside_a_default_is_written_with_its_scale(hint: Any, default: Any, written: Any) -> None:
+    cls = odd(hint, msgspec.field(default_factory=lambda: default))
+    assert json.loads(json.dumps(avro.codec(cls).schema))["fields"][0]["default"] == written
+
+
+def test_an_error_without_a_text_is_shown_by_its_type(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("fastavro.parse_schema", mock.Mock(side_effect=EOFError))
+    with pytest.raises(canonical.InvalidSchemaError, match="not an Avro schema: EOFError"):
+        canonical.check("string")
 
 
 def test_every_kind_of_field_can_be_encoded_and_decoded() -> None:
