@@ -60,13 +60,19 @@ async def test_lag_is_the_number_of_uncommitted_records(bus: Bus, names: naming.
 STAMP_MS = 1_700_000_000_000
 
 
+@pytest.mark.parametrize("pinned", [False, True])
 async def test_start_latest_still_reads_the_topics_in_whole_from_the_first_record(
-    bus: Bus, names: naming.Names
+    bus: Bus, names: naming.Names, *, pinned: bool
 ) -> None:
     latest, whole = await make(bus, names("t")), await make(bus, names("u"))
     await numbered(bus, latest, 0, 2)
     await numbered(bus, whole, 5, 2)
-    async with waiting.member(bus, names("g"), [latest, whole], 2, start=LATEST._replace(whole=(whole,))) as consumer:
+    start, partitions = LATEST._replace(whole=(whole,)), [TopicPartition(latest, 0), TopicPartition(whole, 0)]
+    async with (
+        bus.assign(partitions, start=start)
+        if pinned
+        else waiting.member(bus, names("g"), [latest, whole], 2, start=start)
+    ) as consumer:
         await numbered(bus, latest, 2, 1)
         assert sorted(values(await waiting.collect(consumer, 3))) == [2, 5, 6]
 

@@ -17,6 +17,7 @@ import msgspec
 from sixfold import errors
 from sixfold.bus import validation
 from sixfold.bus.base import (
+    EARLIEST,
     LATEST,
     BusError,
     FencedError,
@@ -541,7 +542,8 @@ class PinnedConsumer(BaseConsumer):
                 self.failed(validation.unknown_topic(one.partition.topic))
 
     async def _begin(self, partition: TopicPartition) -> int:
-        if self._start.at == "timestamp":
-            return await self._log.offset_at(partition, self._start.timestamp_ms)
+        wanted = EARLIEST if partition.topic in self._start.whole else self._start
+        if wanted.at == "timestamp":
+            return await self._log.offset_at(partition, wanted.timestamp_ms)
         start, end = await self._log.offsets(partition)
-        return end if self._start.at == LATEST.at else start
+        return end if wanted.at == LATEST.at else start

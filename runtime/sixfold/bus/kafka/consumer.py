@@ -295,7 +295,7 @@ class KafkaConsumer:
             async with asyncio.timeout(self._shared.settings.request_timeout_s):
                 starts.update(await offsets.positions(self._client, set(unknown).difference(new), self._start))
                 starts.update(await offsets.positions(self._client, new, EARLIEST))
-            if new:  # the next owner must know that the old offsets are void
+            if new and self._group is not None:  # the next owner must know that the old offsets are void
                 begun = {partition: starts[partition] for partition in new}
                 await self._settling.settle(self._client, [], {}, begun, {}, atomic=False)
             for partition, offset in starts.items():
