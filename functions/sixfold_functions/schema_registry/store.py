@@ -52,6 +52,8 @@ class Store:
                         raise errors.invalid_schema(f"the schema is too large: {error}") from error
                     await self._follower.catch_up()
                 if not any(event in self._state.rejected for event in decision.events):
+                    if self._state.shadowed:  # compaction may come before the next request
+                        await self._publisher.publish(*self._state.shadowed.values())
                     return decision.answer
                 # Another gateway has changed the subject in the meantime, so decide again with the new state.
 

@@ -26,6 +26,9 @@ from sixfold_functions.schema_registry import errors
 # revision is valid; a later one with the same revision is *rejected*, and its writer notices that and decides again.
 # The topic is compacted, so it keeps only the latest record of each key. If that is a rejected record, it *shadows* the
 # valid one. Every gateway that detects this writes the valid record again, long before compaction can remove it.
+#
+# One gateway can purge a schema's text while another adds a version with this schema. If the version comes first, the
+# purge is ignored, and shadows the text. If the purge comes first, the text returns: each new version writes it.
 
 GLOBAL = ""
 """Name of the subject with the global settings."""
@@ -55,6 +58,9 @@ class State:
             known = self.schemas.get(event.schema_id)
             if known is not None and known.guid != event.guid:
                 self._reject(event, known, event.entry)
+                return
+            if known is not None and known.schema and not event.schema and self.uses(event.schema_id, deleted=True):
+                self.shadowed[event.entry] = known  # not rejected: its writer has nothing to decide again
                 return
             self.schemas[event.schema_id] = event
             self._ids[event.guid] = event.schema_id
@@ -209,19 +215,12 @@ def _import(state: State, subject: str, sent: RegisterRequest, now_ms: int) -> D
 def _add(state: State, subject: str, sent: RegisterRequest, schema_id: int, version: int, now_ms: int) -> Decision:
     new = SubjectVersion(version=version, schema_id=schema_id)
     versions = sorted([*state.versions(subject, deleted=True), new], key=lambda each: each.version)
-    events: list[Event] = []
-    if state.schema(schema_id) is None:
-        events.append(
-            SchemaRegistered(
-                entry=f"schema/{schema_id}",
-                schema_id=schema_id,
-                guid=sent.guid,
-                schema=sent.text,
-                stored_at_ms=now_ms,
-            )
-        )
-    events.append(changed(state, subject, now_ms, versions=versions))
-    return Decision(tuple(events), {"id": schema_id, "version": version, "guid": sent.guid})
+    change, known = changed(state, subject, now_ms, versions=versions), state.schema(schema_id)
+    text = known or SchemaRegistered(
+        entry=f"schema/{schema_id}", schema_id=schema_id, guid=sent.guid, schema=sent.text, stored_at_ms=now_ms
+    )
+    events = (text, change) if known is None else (change, text)
+    return Decision(events, {"id": schema_id, "version": version, "guid": sent.guid})
 
 
 def _id_for(state: State, sent: RegisterRequest) -> int:

@@ -8,16 +8,19 @@ import uuid
 from typing import Any
 
 import hypothesis
+import pytest
 from hypothesis import strategies
 from tests.functions.registry import serving
 from tests.functions.registry.serving import posted
 from tests.support import buses
 
+from sixfold.testing import Harness
 from sixfold_events import Event
 from sixfold_events.types.schema_registry import SchemaRegistered, SubjectChanged
-from sixfold_functions.schema_registry import subjects
+from sixfold_functions.schema_registry import subjects, topics
 from sixfold_functions.schema_registry.errors import RefusedError
-from sixfold_functions.schema_registry.subjects import State
+from sixfold_functions.schema_registry.store import Store
+from sixfold_functions.schema_registry.subjects import Decision, State
 
 
 def schema(name: str, *fields: str) -> dict[str, Any]:
@@ -51,6 +54,25 @@ async def test_two_gateways_at_once_give_each_schema_a_version_of_its_own(place:
             for each in answers:
                 found = await served.ask("GET", f"/subjects/{subject}/versions/{each['version']}")
                 assert found["id"] == each["id"]
+
+
+@pytest.mark.parametrize(("order", "subject"), [("purge first", "b"), ("purge last", "b"), ("purge last", "a")])
+async def test_a_schema_that_is_purged_and_registered_at_once_keeps_its_text(order: str, subject: str) -> None:
+    sent = subjects.posted(posted(schema("R")))
+    async with Harness(events=[SchemaRegistered, SubjectChanged], topics=topics.topics) as harness:
+        store = Store(harness.process)
+        await store.write(lambda state, now_ms: subjects.register(state, "a", sent, now_ms))
+        await store.write(lambda state, now_ms: subjects.delete_subject(state, "a", now_ms, permanent=False))
+        state = await store.read()
+        purge = subjects.delete_subject(state, "a", 0, permanent=True)
+        register = subjects.register(state, subject, sent, 0)
+        for decision in (purge, register) if order == "purge first" else (register, purge):
+            decisions = iter([decision, Decision((), None)])  # a rejected request gives up
+            await store.write(lambda *_, left=decisions: next(left))  # type: ignore[misc]
+        await store.close()
+        assert state.uses(sent.wire_id)
+        assert state.schemas[sent.wire_id].schema == sent.text
+        assert (await harness.emitted(SchemaRegistered))[-1].schema == sent.text, "compaction keeps the last record"
 
 
 SUBJECTS = ("a", "b")
@@ -111,8 +133,7 @@ class Gateway:
             mine = self.append()
             self.catch_up()
             if not any(event in self.state.rejected for event in mine):
-                assert isinstance(mine[-1], SubjectChanged)
-                return mine[-1]
+                return next(event for event in mine if isinstance(event, SubjectChanged))
             self.decide()
         return None
 
