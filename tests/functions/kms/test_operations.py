@@ -176,6 +176,16 @@ def test_on_demand_rotations_have_a_limit() -> None:
     assert kms.refused("RotateKeyOnDemand", KeyId=key) == "LimitExceededException"
 
 
+def test_a_key_has_at_most_fifty_aliases() -> None:
+    kms = Kms()
+    full, other = kms.key(), kms.key()
+    for number in range(51):
+        kms("CreateAlias", AliasName=f"alias/{number}", TargetKeyId=full if number else other)
+    assert kms.refused("CreateAlias", AliasName="alias/new", TargetKeyId=full) == "LimitExceededException"
+    assert kms.refused("UpdateAlias", AliasName="alias/0", TargetKeyId=full) == "LimitExceededException"
+    kms("UpdateAlias", AliasName="alias/1", TargetKeyId=full)
+
+
 def test_a_key_is_not_rotated_while_it_waits_for_its_deletion() -> None:
     kms = Kms()
     key = kms.key()

@@ -139,9 +139,9 @@ def test_a_second_opinion_agrees_on_every_case(files: trails.Files) -> None:
             assert (ran.returncode, json.loads(ran.stdout)["ok"]) == (1, False), (name, ran)
 
 
-@pytest.mark.parametrize("event", [1, 5, 6, 12])
-def test_a_proof_is_checked_with_nothing_but_the_key(event: int, files: trails.Files) -> None:
-    files.write(LINKS, NOTES, NOTES[1:2])
+@pytest.mark.parametrize(("event", "saved"), [(1, [1]), (5, [1]), (6, [1]), (12, [1]), (6, [0, 1]), (6, [2, 0, 1, 1])])
+def test_a_proof_is_checked_with_nothing_but_the_key(event: int, saved: list[int], files: trails.Files) -> None:
+    files.write(LINKS, NOTES, [NOTES[each] for each in saved])
     ran = files.on_files("prove", f"{trails.CHAIN}/{event}")
     assert ran.exit_code == 0, ran.output
     (files.folder / "proof").write_text(ran.output)
@@ -169,6 +169,13 @@ def test_a_spoilt_proof_proves_nothing(name: str, files: trails.Files) -> None:
     checked = files.run("verify", "--proof", files.path("proof"), "--from-checkpoint", files.path("saved"))
     assert (checked.exit_code, "is not a valid proof" in checked.output) == (1, True), checked.output
     assert node("proof", files.path("key"), files.path("proof"), files.path("saved")).returncode == 1
+
+
+def test_a_proof_must_continue_every_saved_checkpoint(files: trails.Files) -> None:
+    files.write(LINKS, NOTES, [trails.note([changed(LINKS[0]), *LINKS[1:]], 5), NOTES[1]])
+    (files.folder / "proof").write_text(files.on_files("prove", f"{trails.CHAIN}/7").output)
+    checked = files.run("verify", "--proof", files.path("proof"), "--from-checkpoint", files.path("saved"))
+    assert "not a continuation of the saved one with 5 entries" in " ".join(checked.output.split())
 
 
 def test_there_is_no_proof_of_what_is_not_signed_yet(files: trails.Files) -> None:

@@ -103,7 +103,8 @@ if (mode === "trail") {
   if (BigInt(proof.index) >= tree.size || !found?.equals(tree.root)) fail("path");
   for (const old of more ? notesOf(more).map((note) => checkpoint(note, by)) : []) {
     if (old.chain !== tree.chain) continue;
-    const roots = rootsOf(old.size, tree.size, decoded(proof.since.path), true, old.root);
+    const since = proof.earlier?.find((each) => BigInt(each.size) === old.size) ?? proof.since;
+    const roots = rootsOf(old.size, tree.size, decoded(since.path), true, old.root);
     if (!roots || !roots[0].equals(old.root) || !roots[1].equals(tree.root)) fail("fork");
   }
   console.log(JSON.stringify({ ok: true, chain: tree.chain, event: JSON.parse(proof.record).eventID }));

@@ -46,6 +46,9 @@ class Proof(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     checkpoint: str
     """The signed note of the tree's root."""
     since: Since | None = None
+    """Refers to the newest saved checkpoint."""
+    earlier: list[Since] | msgspec.UnsetType = msgspec.UNSET
+    """Refers to the other saved checkpoints of the chain, if there are any."""
 
 
 def make(
@@ -57,7 +60,7 @@ def make(
     """Creates the proof that the entry with `event_id` is in the audit trail. Raises ProofError.
 
     `signed` has the available checkpoints, each as (signed text, parsed content). If `since` has older checkpoints, the
-    proof also shows that entries were only added since the newest of them.
+    proof also shows that entries were only added since each of them.
     """
     found = next(
         (each for each in entries if event_id in each.record and _record(each.record)["eventID"] == event_id), None
@@ -76,15 +79,17 @@ def make(
     leaves = [checkpoints.leaf(each) for each in chain[:size]]
     if merkle.root(leaves) != newest.checkpoint.root:
         raise ProofError(f"the entries of {found.chain} do not match the signed checkpoint; see `sixfold audit verify`")
-    older = [each.checkpoint.size for each in since if each.chain == found.chain and 0 < each.checkpoint.size <= size]
+    older = {each.checkpoint.size for each in since if each.chain == found.chain and 0 < each.checkpoint.size <= size}
     if since and not older:
         raise ProofError(f"there is no saved checkpoint of {found.chain} with at most {size} entries")
+    paths = [Since(size=each, path=_texts(merkle.consistency(leaves, each))) for each in sorted(older)]
     return Proof(
         record=found.record,
         index=index,
         path=_texts(merkle.inclusion(leaves, index)),
         checkpoint=note,
-        since=Since(size=max(older), path=_texts(merkle.consistency(leaves, max(older)))) if older else None,
+        since=paths[-1] if paths else None,
+        earlier=paths[:-1] or msgspec.UNSET,
     )
 
 
@@ -131,12 +136,13 @@ def check(
     older = [each.checkpoint for each in saved if each.chain == signed.chain]
     if saved and not older:
         raise ProofError(f"there is no saved checkpoint of {signed.chain}")
+    paths = {each.size: each.path for each in (*(proof.earlier or ()), proof.since) if each is not None}
     for each in older:
-        if proof.since is None or proof.since.size != each.size:
+        if each.size not in paths:
             raise ProofError(
                 f"it does not refer to the saved checkpoint with {each.size} entries; create it with --from-checkpoint"
             )
-        if not merkle.consistent(each.size, each.root, tree.size, tree.root, _hashes(proof.since.path)):
+        if not merkle.consistent(each.size, each.root, tree.size, tree.root, _hashes(paths[each.size])):
             raise ProofError(
                 f"its checkpoint is not a continuation of the saved one with {each.size} entries: the audit trail was replaced"
             )

@@ -55,13 +55,17 @@ def made(call: Call, alias: str, key_id: str) -> AliasChanged:
     if alias in region.aliases:
         arn = key_store.arn_prefix(region.name) + alias
         raise KmsApiError("AlreadyExistsException", f"An alias with the name {arn} already exists")
-    if len(region.aliases_of(key_id)) >= ALIASES_MAX:
-        raise KmsApiError("LimitExceededException", f"A key can have at most {ALIASES_MAX} aliases")
+    _check_limit(call, key_id)
     now_ms = call.service.now_ms
     entry = key_store.entry(region.name, alias)
     return AliasChanged(
         entry=entry, alias=alias, key_id=key_id, changed_at_ms=now_ms, created_at_ms=now_ms, region=region.name
     )
+
+
+def _check_limit(call: Call, key_id: str) -> None:
+    if len(call.region.aliases_of(key_id)) >= ALIASES_MAX:
+        raise KmsApiError("LimitExceededException", f"A key can have at most {ALIASES_MAX} aliases")
 
 
 def update_alias(call: Call) -> Outcome:
@@ -75,6 +79,8 @@ def update_alias(call: Call) -> Outcome:
     key = authorization.use(call, named=call.get("TargetKeyId", ""))
     if (before.usage, before.spec == "SYMMETRIC_DEFAULT") != (key.usage, key.spec == "SYMMETRIC_DEFAULT"):
         raise KmsApiError("ValidationException", "An alias can only be moved to a key of the same type and usage")
+    if key.key_id != known.key_id:
+        _check_limit(call, key.key_id)
     changed = AliasChanged(
         entry=known.entry,
         alias=alias,
