@@ -7,6 +7,7 @@ import os
 import random
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
@@ -16,7 +17,7 @@ from tests.functions.volume.making import batch
 from tests.simulation import maintenance
 from tests.simulation.decoding import REAL as REGISTRY
 from tests.simulation.life import Life
-from tests.simulation.lossy import Keys, LossyDisk, StillClock
+from tests.simulation.lossy import Keys, LossyDisk, LossyFile, StillClock
 from tests.simulation.outcomes import Plan
 from tests.simulation.world import World
 from tests.simulation.writer import Writer, settle
@@ -166,6 +167,18 @@ def test_a_full_disk_is_named_and_harms_nothing_that_was_kept() -> None:
     disk.room_bytes = None
     write(opened(disk), 3)
     assert kept(disk) == [1, 3]
+
+
+def test_an_index_closes_the_new_file_that_does_not_fit_on_the_disk() -> None:
+    disk = LossyDisk()
+    rows = index.Index(disk, Path("/a1"), label="a1")
+    rows.open()
+    disk.room_bytes = 0
+    with mock.patch.object(LossyFile, "close") as close:
+        assert (rows.let_go(0, 0), close.call_count) == (False, 1)
+    disk.room_bytes, disk.sync_errors = None, [None, OSError(errno.ENOSPC, "the folder is not synced")]
+    with pytest.raises(LogFullError):  # the old file is already replaced
+        rows.let_go(0, 0)
 
 
 @pytest.mark.parametrize(("free_bytes", "later_s"), [(1 << 29, 0.0), (1 << 39, 2 * PLENTY_S)], ids=["little", "plenty"])

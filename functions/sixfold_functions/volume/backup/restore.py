@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import contextlib
 import os
 import shutil
 from collections.abc import Awaitable, Callable, Iterable, Iterator
@@ -50,9 +51,7 @@ class RestoreError(errors.SixfoldError):
 class _Making:
     """Builds the log of one storage node from a backup, in a temporary folder that `finish` renames."""
 
-    def __init__(
-        self, folder: Path, volume: str, name: str, registry: TypeRegistry, keyring: Keyring | None, now_ms: int
-    ) -> None:
+    def __init__(self, folder: Path, volume: str, name: str, registry: TypeRegistry, keyring: Keyring | None) -> None:
         self._folder = folder
         self._beside = folder.with_name(f".restoring-{name}")
         folder.parent.mkdir(parents=True, exist_ok=True)
@@ -62,17 +61,16 @@ class _Making:
             raise RestoreError(f"another process is creating {folder}; wait until it is done") from None
         shutil.rmtree(self._beside, ignore_errors=True)
         self.copy = StorageNode(OsDisk(), self._beside, volume=volume, name=name, registry=registry, keyring=keyring)
-        self.copy.open(now_ms)
 
     def finish(self) -> None:
         """Renames the temporary folder with the complete log to the node's real folder, and syncs the change."""
-        self.copy.close()
-        disk = OsDisk()
-        disk.sync_folder(self._beside)
-        shutil.rmtree(self._folder, ignore_errors=True)
-        os.rename(self._beside, self._folder)
-        disk.sync_folder(self._folder.parent)
-        self._lock.close()
+        with contextlib.closing(self._lock):
+            self.copy.close()
+            disk = OsDisk()
+            disk.sync_folder(self._beside)
+            shutil.rmtree(self._folder, ignore_errors=True)
+            os.rename(self._beside, self._folder)
+            disk.sync_folder(self._folder.parent)
 
     def give_up(self) -> None:
         self.copy.close()
@@ -96,8 +94,11 @@ def build(
     `progress` is called with the last restored LSN. Raises RestoreError, StoreError, ObjectDamagedError and the segment
     log's errors. After an error, none of the folders exists, except those that were already complete.
     """
-    making = [_Making(folder, origin.volume, name, registry, keyring, now_ms) for name, folder in folders.items()]
+    making: list[_Making] = []
     try:
+        for name, folder in folders.items():
+            making.append(_Making(folder, origin.volume, name, registry, keyring))
+            making[-1].copy.open(now_ms)
         with concurrent.futures.ThreadPoolExecutor(len(making), thread_name_prefix="volume-restore") as pool:
             for group in groups(origin, source):
                 for each in [pool.submit(one.copy.apply_from_peer, *group) for one in making]:
@@ -116,12 +117,11 @@ def build(
                     f"found them only up to LSN {one.copy.node.commit_lsn}; find the damage with: sixfold "
                     f"volume verify --from {origin.url}"
                 )
-    except BaseException:
+        while making:
+            making.pop(0).finish()
+    finally:
         for one in making:
             one.give_up()
-        raise
-    for one in making:
-        one.finish()
 
 
 def groups(origin: VolumeRestored, source: archive.Archive) -> Iterator[tuple[list[Redo], list[bytes]]]:

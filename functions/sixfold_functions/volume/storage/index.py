@@ -14,6 +14,7 @@ The new file is synced and renamed to the old name.
 from __future__ import annotations
 
 import bisect
+import contextlib
 import errno
 import struct
 import zlib
@@ -154,20 +155,26 @@ class Index:
         self._write()
         new = self._path.with_name(self._path.name + _NEW)
         try:
-            source, target = self._opened(), self._disk.open(new, create=True)
-            target.truncate(0)
-            target.append(_encoded(_head(rows, last_lsn)))
-            for position in range(self._position(rows), source.size(), _COPY_BYTES):
-                target.append(disk.readable(source, position, min(_COPY_BYTES, source.size() - position)))
-            target.fdatasync()
-            self._disk.rename(new, self._path)
-            self._disk.sync_folder(self._folder)
+            with contextlib.ExitStack() as on_failure:
+                source, target = self._opened(), self._disk.open(new, create=True)
+                on_failure.callback(target.close)
+                target.truncate(0)
+                target.append(_encoded(_head(rows, last_lsn)))
+                for position in range(self._position(rows), source.size(), _COPY_BYTES):
+                    target.append(disk.readable(source, position, min(_COPY_BYTES, source.size() - position)))
+                target.fdatasync()
+                self._disk.rename(new, self._path)
+                on_failure.pop_all()
         except OSError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
                 return False
             raise disk.failure(error, self._folder, self._label) from error
         source.close()
         self._file, self.base, self.base_lsn, self._skip = target, rows, last_lsn, ROW_BYTES
+        try:
+            self._disk.sync_folder(self._folder)
+        except OSError as error:
+            raise disk.failure(error, self._folder, self._label) from error
         return True
 
     def _position(self, number: int) -> int:

@@ -18,8 +18,10 @@ from tests.support.waiting import eventually
 
 from sixfold import capability, errors
 from sixfold.files import object_store
+from sixfold.files.lock import FileLock
 from sixfold.files.object_store import Item
 from sixfold.process import Process
+from sixfold_events.type_registry import TypeRegistry
 from sixfold_functions.volume.backup import ancestor, archive, keys, maintenance, object_format, restore, verify
 from sixfold_functions.volume.backup.chain import Batch, Quiet, Tail
 from sixfold_functions.volume.encryption import key_provider
@@ -358,6 +360,19 @@ def test_a_clone_reads_on_while_its_objects_are_written_anew() -> None:
     reencrypted(opened(kept, Keyring([OLD, longer], current=longer)))
     found += reader.between(3, 18_000)
     assert [batch.first_lsn for batch in found] == list(range(1, 18_000, 2))
+
+
+def test_a_restore_that_fails_early_frees_its_locks(tmp_path: Path) -> None:
+    made = opened(MemoryStore())
+    made.add(batches(3))
+    origin, folders = restore.find(made, None, volume="new"), {name: tmp_path / name for name in ("a1", "a2")}
+    other = FileLock(tmp_path / ".restoring-a2.lock")
+    other.acquire()
+    with pytest.raises(restore.RestoreError, match="another process is creating"):
+        restore.build(folders, origin, made, registry=TypeRegistry([]), now_ms=0)
+    other.release()
+    restore.build(folders, origin, made, registry=TypeRegistry([]), now_ms=0)
+    assert all(each.is_dir() for each in folders.values())
 
 
 def test_the_service_writes_anew_what_is_to_be() -> None:
