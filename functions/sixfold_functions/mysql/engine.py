@@ -114,6 +114,8 @@ class Engine:
         self.folder = folder
         self.data = folder / "data"
         """MariaDB's data directory. It exists only when it is complete."""
+        self.discarded = folder / "discarded"
+        """The former data directory. It stays until the data directory is replaced again."""
         self.socket = self.data / SOCKET
         self.port = 0
         self._keys = keys
@@ -147,14 +149,14 @@ class Engine:
     @contextlib.contextmanager
     def replacing(self) -> Iterator[Path]:
         """Yields an empty folder that becomes the data directory at the end. The old one stays as `discarded`."""
-        draft, discarded = self.folder / "draft", self.folder / "discarded"
+        draft = self.folder / "draft"
         private_files.make_folder(self.folder)
         shutil.rmtree(draft, ignore_errors=True)
         draft.mkdir(mode=0o700)
         yield draft
         if self.data.exists():
-            shutil.rmtree(discarded, ignore_errors=True)
-            self.data.rename(discarded)
+            shutil.rmtree(self.discarded, ignore_errors=True)
+            self.data.rename(self.discarded)
         private_files.replace(self._running, _boot_id())  # the new files are not synced
         draft.rename(self.data)
 

@@ -81,9 +81,13 @@ class Server:
 
     async def _make_anew(self) -> None:
         member, engine = self._member, self._engine
-        if self._applied != START and (await member.log.find())[1] == START:
+        has_files = engine.data.is_dir()
+        # After a crash of the machine, the files cannot tell their last transaction. But the first primary creates the
+        # schema `sixfold` only after the volume has acknowledged its earlier statements.
+        has_transactions = has_files and (self._applied != START or (engine.data / "sixfold").is_dir())
+        if has_transactions and (await member.log.find())[1] == START:
             raise DatabaseError(
-                f"the volume {member.log.volume} is empty, but this server has transactions up to {self._applied}; "
+                f"the volume {member.log.volume} is empty, but this server has transactions; "
                 f"restore the volume, or delete {engine.data} to begin with an empty database"
             )
         member.update(message="makes its files from the newest snapshot")
@@ -91,6 +95,14 @@ class Server:
             if not await snapshots.unpack_newest(self._process, member.database, member.keys, data):
                 await engine.install(data)
         self._failures, self._applied = 0, START
+        if has_files:
+            # A volume that is only shorter is not refused: until a writer takes over, its known end can be too low.
+            member.logger.warning(
+                "the server replaced its files; if the volume has lost transactions, only the old files may have them; "
+                "copy their folder, because the next replacement deletes it",
+                action="mysql.server.discarded",
+                folder=str(engine.discarded),
+            )
 
     async def _take_roles(self) -> None:
         member = self._member

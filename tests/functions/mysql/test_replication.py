@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import io
 import struct
+from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -14,6 +16,7 @@ from sixfold_functions.mysql.errors import DatabaseError, PositionError
 from sixfold_functions.mysql.keys import Keys
 from sixfold_functions.mysql.replication import binlog, log, recorder
 from sixfold_functions.mysql.replication.binlog import START, Gtid
+from sixfold_functions.mysql.server import Server
 
 KEYS = Keys(bytes(32))
 ROWS = 23
@@ -198,3 +201,17 @@ def test_connections_go_to_the_newest_primary_and_to_current_replicas(
     for now_s, text in enumerate(heard):
         routes.hear(report(text), now_s)
     assert ("".join(routes.targets("primary")), "".join(routes.targets("replicas"))) == (primary, replicas)
+
+
+async def test_after_a_crash_a_server_refuses_an_empty_volume_and_names_the_files_that_it_keeps(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sixfold_functions.mysql.backup.snapshots.unpack_newest", mock.AsyncMock(return_value=True))
+    member, folder = mock.Mock(), tmp_path / "mysql/shop/servers/a"
+    member.configure_mock(name="a", **{"database.name": "shop", "process.data_dir": tmp_path})
+    member.log.find = mock.AsyncMock(side_effect=[(0, START), (9, gtid(3))])
+    (folder / "data/sixfold").mkdir(parents=True)
+    with pytest.raises(DatabaseError, match=r"is empty, but .* restore the volume, or delete"):
+        await Server(member, mock.Mock())._make_anew()
+    await Server(member, mock.Mock())._make_anew()
+    assert (Path(member.logger.warning.call_args.kwargs["folder"]) / "sixfold").is_dir()
