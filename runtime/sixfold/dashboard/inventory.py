@@ -11,10 +11,11 @@ from sixfold import capability, errors
 from sixfold.bus.base import TopicSpec
 from sixfold.dashboard import records
 from sixfold.dashboard.panel import View
-from sixfold.function import AnyFunction, Function
+from sixfold.function import AnyFunction
 from sixfold.gateway.dashboard_routes import DashboardContext
 from sixfold.gateway.function_status import FunctionStatus
 from sixfold.process import Process
+from sixfold.worker import dead_letters
 from sixfold_events.types.system import FunctionReport
 
 FUNCTIONS_PER_S = 40
@@ -120,15 +121,9 @@ class Inventory:
 
 def _reported(report: FunctionReport, status: FunctionStatus) -> Entry:
     topics = tuple(each for each in report.topics if each != f"{report.function}.retry")
-    function: AnyFunction = Function(
-        name=report.function, handler=_nothing, on=(), raw_topics=topics, on_failure=report.dead_letter_topic or None
-    )
+    function = dead_letters.placeholder(report.function, topics, report.dead_letter_topic or None)
     owner = "lambda" if report.function == _INVOKER else YOURS
     return Entry(function, owner, status, topics, tuple(report.emits), tuple(report.tables))
-
-
-def _nothing(event: object, ctx: object) -> None:
-    """Handler of a placeholder."""
 
 
 async def of(view: View) -> tuple[Inventory, Reading]:

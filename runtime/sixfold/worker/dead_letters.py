@@ -311,8 +311,13 @@ async def unknown_functions(bus: Bus, known: Collection[AnyFunction]) -> dict[st
     for topic in sorted(set(await bus.topics()) - taken):
         if topic.endswith(".dlq") and (letter := await _oldest(bus, TopicPartition(topic, 0))) is not None:
             name = letter.function or topic.removesuffix(".dlq")
-            found[name] = Function(name=name, handler=_nobody, on=(), raw_topics=(letter.topic,), on_failure=topic)
+            found[name] = placeholder(name, (letter.topic,), topic)
     return found
+
+
+def placeholder(name: str, topics: tuple[str, ...], dead_letter_topic: str | None) -> AnyFunction:
+    """Returns a function that does nothing, in the place of one whose code is not loaded."""
+    return Function(name=name, handler=lambda event, ctx: None, on=(), raw_topics=topics, on_failure=dead_letter_topic)
 
 
 async def _oldest(bus: Bus, partition: TopicPartition) -> DeadLetter | None:
@@ -322,10 +327,6 @@ async def _oldest(bus: Bus, partition: TopicPartition) -> DeadLetter | None:
             async for records in batches:
                 return read(records[0])
     return None
-
-
-def _nobody(event: object, ctx: object) -> None:
-    """Handler of a placeholder function."""
 
 
 class DeadLetters:
