@@ -207,3 +207,10 @@ def test_adding_partitions_needs_an_option(sixfold: Sixfold, app: list[str]) -> 
     shown = sixfold.good(*app, "topics", "apply", "--allow-partitions")
     assert "restart the publishers to pipeline.events" in " ".join(shown.split())
     assert {row["name"]: row for row in sixfold.json("topics")}["pipeline.events"]["partitions"] == 6
+
+
+def test_a_recording_starts_at_a_position_in_a_topic_with_a_capital_t(sixfold: Sixfold, tmp_path: Path) -> None:
+    records = [bus.NewRecord(topic="Tickets", value=b"{}")] * 3
+    sixfold.make(bus.TopicSpec(name="Tickets", partitions=1), records=records)
+    words = ["record", "--topic", "Tickets", "--from", "Tickets:0:1", "--out", str(tmp_path / "capture.ndjson")]
+    assert sixfold.json(*words)["records"] == 2
