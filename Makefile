@@ -20,7 +20,7 @@ STAMP := $(VENV)/.installed
 # For every Python and platform at once.
 LOCK := $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --generate-hashes --no-annotate --custom-compile-command 'make lock' pyproject.toml
 
-.PHONY: help setup lock release demo test test-all lint types imports bench bench-runtime bench-runtime-soak bench-soak bench-volume bench-kms bench-deploy bench-git bench-mysql bench-dashboard screenshots size compare simulate fuzz faults docs site clean
+.PHONY: help setup lock release demo test test-all lint types imports bench bench-runtime bench-runtime-soak bench-soak bench-volume bench-kms bench-deploy bench-git bench-mysql bench-dashboard screenshots size compare mutants simulate fuzz faults docs site clean
 
 help: ## Show this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 20
@@ -103,6 +103,9 @@ size: $(STAMP) ## Measure memory and processor time of an idle system, its start
 
 compare: $(STAMP) ## Measure this checkout beside another revision (REV=main BENCH=bench-kms TURNS=5 ONLY=KEY,… COMPARE=cpu|rate)
 	$(BIN)/python -m bench.compare $(REV) $(BENCH) --turns $(TURNS) --only=$(ONLY) --mode=$(COMPARE)
+
+mutants: $(STAMP) ## Count the faults that the quick tests catch, here and in another revision (REV=68fa6ff SEED=1; needs bubblewrap)
+	$(BIN)/python -m bench.mutants $(or $(REV),68fa6ff) --seed $(SEED)
 
 simulate: $(STAMP) ## Run the volume simulation with seeded faults (SEEDS=500)
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --first $(FIRST) $(if $(MUTATION),--mutation $(MUTATION))
