@@ -55,8 +55,7 @@ class SystemClock:
     def now(self) -> float:
         return time.time()
 
-    def monotonic(self) -> float:
-        return time.monotonic()
+    monotonic = staticmethod(time.monotonic)  # a method would double the cost, and workers call it for each record
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)

@@ -106,7 +106,9 @@ class Committer:
             # together with the other functions of the process
             wait_s = clocks.until_tick_s(loop.time(), self.limits.linger_s)
             self._timer = loop.call_later(wait_s, self._go.set)
-        self.count(records)
+        self.unsettled += records  # inlines `count`
+        if self.unsettled >= self.limits.linger_records:
+            self._go.set()
 
     def count(self, records: int) -> None:
         """Reports `records` more finished records of partitions that were already added."""

@@ -417,7 +417,7 @@ class Partition:
         if self._done:
             records = self._without_done(records)
         self.backlog_records += len(records)
-        self.backlog_bytes += sum([size_of(record) for record in records])
+        self.backlog_bytes += RECORD_BYTES * len(records) + sum([len(record.value or b"") for record in records])
         return records
 
     def read_to(self, offset: int) -> None:

@@ -363,7 +363,8 @@ class RecordProcessor(Processor):
         retry_topic, answers, cpu_bound = self._retry_topic, function.replies, function.cpu_bound
         if process.tracing is not None:
             inline = self._traced(process.tracing, inline or functools.partial(self._caller.plain, runner))
-        circuit, ageing = self._circuit, function.retry.age_max_s is not None
+        circuit, ageing, attempts_max = self._circuit, function.retry.age_max_s is not None, function.retry.attempts_max
+        counters, settler, new_context = self._counters, self._settler, context.Context
         now = monotonic()
         until, left, stopped = now + self._limits.slice_s, 1 if alone else self._limits.slice_records, self.stopped
         memory, at = b"" if self._journal is None else self._journal.memory, runner.number * SLOT_BYTES
@@ -383,7 +384,7 @@ class RecordProcessor(Processor):
                     return
                 continue
             left -= 1
-            if attempt > function.retry.attempts_max:
+            if attempt > attempts_max:
                 self._park_untried(item, attempt - 1)
                 continue
             if record.offset > partition.highest:
@@ -392,7 +393,7 @@ class RecordProcessor(Processor):
             if retry_topic is not None and record.topic == retry_topic:
                 original, due, _ = retry.read(record)
                 attempt = max(attempt, due)
-            ctx = context.Context(function, original, process, partition.tables, attempt)
+            ctx = new_context(function, original, process, partition.tables, attempt)
             if original is not record:
                 ctx.number = partition.tp.partition
             outputs: Sequence[NewRecord] = ()
@@ -410,7 +411,7 @@ class RecordProcessor(Processor):
                     event = decode(original)
                 except UnknownSchemaError:
                     event = await resolver.decoded(process, functools.partial(decode, original))
-                if isinstance(event, SkipReason):
+                if type(event) is SkipReason:  # isinstance is slow for an Enum
                     skip = event
                 elif digest is not None and await self._known(partition, digest):
                     skip = SkipReason.DUPLICATE
@@ -462,13 +463,15 @@ class RecordProcessor(Processor):
             if error is None:
                 if size:
                     partition.add_output(outputs, rows, size)
-                    self._counters.emitted += len(outputs)
+                    counters.emitted += len(outputs)
                     if ctx.late:
                         self._skipped(SkipReason.LATE, original)
                 if called and digest is not None:
                     self._handled(partition, digest)
-                self._done(partition, record, size)
-                if size and self._settler.full:
+                counters.records += 1  # inlines `_done`
+                partition.complete(record)
+                settler.add(partition, size)
+                if size and settler.full:
                     return
             elif not called and isinstance(error, errors.TemporaryError):
                 apart = self._lanes.isolate(lane, record.key)

@@ -188,8 +188,7 @@ class RecordBuffer:
                 continue
             taken: list[Record] = []
             try:
-                for record in itertools.islice(portion.records, records_max):
-                    taken.append(record)
+                taken.extend(itertools.islice(portion.records, records_max))  # keeps the records before an error
             except Exception as error:
                 self._portions.remove(portion)
                 self._broken = (portion, error)
