@@ -292,12 +292,12 @@ PLENTY_S = 0.1
 
 
 class FreeSpace:
-    """Rejects new records when free disk space is below a reserve.
+    """Rejects new records when the free disk space of a storage node is below a reserve.
 
-    A node stops when a write finds no space. Six disks of the same size fill up together. Then no node could serve
-    reads or learn that old records may be deleted. So each node keeps a reserve. Without other free space, it treats
-    new records as if the bus had lost them. It still serves reads and receives trim requests, and it fetches the
-    missing records once there is space again.
+    A node stops when a write finds no space, and six disks of the same size fill up together. Then no node could serve
+    reads or learn that old records may be deleted. So when only the reserve is left, a node drops new records, as if
+    the bus had lost them. It still serves reads and receives requests to delete old records. It fetches the dropped
+    records once there is space again.
     """
 
     def __init__(self, folder: Path, label: str, clock: clocks.Clock) -> None:

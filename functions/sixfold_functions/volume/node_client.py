@@ -53,10 +53,10 @@ class NodeClient:
     def __init__(
         self, bus: Bus, *, registry: TypeRegistry, clock: clocks.Clock, volume: str, answer_partition: int = -1
     ) -> None:
-        """Creates a client. Only a storage node that asks other nodes sets `answer_partition`.
+        """Creates a client for the storage nodes of `volume`.
 
-        Replies then arrive in that partition of the request topic, which the node reads anyway. The node must pass them
-        to `hear`.
+        Set `answer_partition` only if the caller is itself a storage node. Replies then arrive in that partition of the
+        request topic. The caller reads this partition anyway, and must pass the replies to `hear`.
         """
         self._bus = bus
         self._registry = registry

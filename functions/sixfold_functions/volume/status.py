@@ -107,7 +107,7 @@ class VolumeState(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def lacks_writer(self) -> bool:
-        """Whether the last batch of a writer is so old that no writer is running."""
+        """Whether no writer seems to be running, because the last batch is older than `WRITER_SILENT_S` seconds."""
         return self.writer_silent_s is not None and self.writer_silent_s > WRITER_SILENT_S
 
 
@@ -275,7 +275,10 @@ async def read_status_events(bus: Bus, registry: TypeRegistry, volume: str, now_
 
 
 async def held(bus: Bus, registry: TypeRegistry, volume: str, now_ms: int) -> list[VolumeReadPointReported]:
-    """Returns the reports of the last `REPLICA_HEARD_S` seconds in which replicas said at which LSN they read."""
+    """Returns the recent reports of the volume's read replicas. A report says at which LSN a replica reads.
+
+    Reports that are older than `REPLICA_HEARD_S` seconds are left out.
+    """
     since_ms = now_ms - int(REPLICA_HEARD_S * 1000)
     events = [
         topics.decoded(registry, record)

@@ -48,8 +48,8 @@ def restored(
 ) -> VolumeRestored:
     """Creates the first event of `volume`, which begins with the records of the volume `source` up to `point`.
 
-    Its epoch is higher than all epochs of these records. It also differs for each source and LSN, so nodes that were
-    created from different backups never form a quorum.
+    The event's epoch is higher than all epochs of these records. The epoch also differs for each source and LSN, so
+    nodes that were created from different backups never form a quorum.
     """
     identity = f"{volume}\0{url}\0{source}\0{point.last_lsn}\0{point.origin_epoch}\0{shared}\0{first_lsn}".encode()
     return VolumeRestored(
@@ -68,9 +68,9 @@ def restored(
 
 
 def redo(batch: Batch, origin: VolumeRestored) -> VolumeRedoBatch | None:
-    """Converts a backup's batch for a node of the new volume, where it is durable from the start.
+    """Converts a batch from a backup to the event that a storage node of the restored volume stores.
 
-    Returns None if the batch is after the end of the restored records.
+    The event marks all restored records as durable. Returns None if the batch is after the last restored record.
     """
     records = origin.last_lsn - batch.first_lsn + 1
     if records <= 0:

@@ -120,9 +120,10 @@ def catalog(kept: archive.Archive) -> Catalog:
 
 
 def usable(kept: archive.Archive, snapshots: list[Snapshot], number: int | None = None) -> list[Snapshot]:
-    """Returns the `snapshots` from which the timeline `number` can be restored; by default the timeline of `kept`.
+    """Returns those `snapshots` from which the timeline `number`, a branch of the backup's history, can be restored.
 
-    Such a snapshot is on the history of that timeline, and the log after it is not deleted.
+    Such a snapshot was taken at a record of this branch, and the backup still has the later records. Without `number`,
+    the timeline that is selected in the backup `kept` is used.
     """
     history = timeline.forks(kept.timelines, kept.timeline if number is None else number)
     return [

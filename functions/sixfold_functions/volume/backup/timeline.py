@@ -53,10 +53,10 @@ def split(name: str) -> tuple[int, str]:
 
 
 def forks(timelines: Mapping[int, Timeline], number: int) -> Forks:
-    """Returns the timeline `number` and its ancestors, as a map by timeline number.
+    """Returns the history of the timeline `number`: this timeline, its parent, the parent's parent and so on.
 
-    The value for an ancestor is the later timeline whose `fork_lsn` is the last LSN used from that ancestor. The value
-    for `number` itself is None.
+    The keys of the result are their numbers. Only the first records of an ancestor belong to the history: those up to
+    the `fork_lsn` of the timeline that is stored as its value. The value for `number` itself is None.
     """
     found: dict[int, Timeline | None] = {number: None}
     lowest: Timeline | None = None
@@ -68,7 +68,7 @@ def forks(timelines: Mapping[int, Timeline], number: int) -> Forks:
 
 
 def has(history: Forks, number: int, lsn: int) -> bool:
-    """Returns whether the record at `lsn` of the timeline `number` belongs to `history`."""
+    """Whether `history`, a timeline with its ancestors, includes the record at `lsn` of the timeline `number`."""
     return number in history and ((fork := history[number]) is None or lsn <= fork.fork_lsn)
 
 
@@ -100,12 +100,12 @@ def cut(batches: Iterable[Batch], last_lsn: int) -> Iterator[Batch]:
 
 
 def at(timelines: Mapping[int, Timeline], at_ms: int) -> int:
-    """Returns the timeline on which the volume was at `at_ms`."""
+    """Returns the number of the timeline (branch of the backup's history) that was in use at the time `at_ms`."""
     return max((each.number for each in timelines.values() if each.made_ms <= at_ms), default=0)
 
 
 def since(timelines: Mapping[int, Timeline], at_ms: int) -> list[int]:
-    """Returns all timelines on which the volume was at `at_ms` or later."""
+    """Returns the numbers of all timelines (branches of the backup's history) that were in use at or after `at_ms`."""
     first = at(timelines, at_ms)
     return [first, *(number for number in timelines if number > first)]
 

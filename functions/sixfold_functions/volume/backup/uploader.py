@@ -139,8 +139,8 @@ class BackupService:
     async def once(self) -> None:
         """Backs up all records that are durable now, and then stops.
 
-        Afterwards the nodes do not keep records for this backup. A node learns from the writer, a moment later, that
-        its last records are durable. If no writer runs, the node never learns that, and these records are left out.
+        The storage nodes are not asked to keep later records for this backup. A node returns a record only after the
+        writer has told it that the record is durable. So the last records can be left out if no writer runs.
         """
         async with self._reader, self._members:
             durable_lsn = self._durable_lsn(await self._source.words())
@@ -213,10 +213,10 @@ class BackupService:
         return True
 
     async def _of_this_timeline(self, words: list[VolumeNodeAcknowledged]) -> list[VolumeNodeAcknowledged]:
-        """Returns those acknowledgements in `words` that are not from before the volume's last restore.
+        """Returns the nodes' acknowledgements `words`, without those from before the volume's last restore.
 
-        Also reloads the end of the backup if necessary. Raises FencedError if the whole volume is from before that
-        restore.
+        Also reloads the end of the backup if necessary. Raises FencedError if all nodes belong to the old volume, which
+        the restore has replaced.
         """
         kept, epoch = self._archive, max((word.epoch for word in words), default=self._epoch)
         if self._tail is None or epoch != self._epoch or kept.timeline != self._timeline:
@@ -229,9 +229,10 @@ class BackupService:
         return [word for word in words if word.epoch >= kept.first_epoch]
 
     async def _begin_at_snapshot(self, compacted_lsn: int) -> bool:
-        """Starts an empty backup at the oldest snapshot whose later records the nodes still have.
+        """Makes a backup without records start at a snapshot, because the nodes have deleted the first records.
 
-        Returns False if the backup is not empty or there is no such snapshot.
+        `compacted_lsn` is the last deleted LSN. The oldest snapshot after it is used. Returns False if there is no such
+        snapshot, or if the backup already has records.
         """
         kept = self._archive
         if self._tail != chain.Tail():

@@ -101,7 +101,7 @@ def _records(data: str | None, file: Path | None, count: int | None, size: int) 
 
 
 def _interrupted() -> asyncio.Event:
-    """An event that the first Ctrl-C sets. A second one stops the command at once."""
+    """Returns an asyncio event that is set by the first Ctrl-C. A second Ctrl-C stops the command at once."""
     loop, asked = asyncio.get_running_loop(), asyncio.Event()
 
     def ask() -> None:

@@ -219,11 +219,11 @@ class Acceptor(Generic[P]):
     def begin_at(self, end: End, clock_ms: int) -> bool:
         """Replaces the node's log by an empty one that continues after `end`, a position in another node's log.
 
-        The caller must ensure two things: all records up to `end` are durable, and this node is in an epoch in which
-        that was known. Then no later truncation can remove them. `clock_ms` is the other node's highest timestamp.
+        All records up to `end` must be durable, and this node must be in an epoch in which that was known. Otherwise a
+        later truncation could remove them. `clock_ms` is the other node's highest timestamp.
 
-        Returns False, and changes nothing, if this node already has the record at `end`, because its later records may
-        be durable. If it has a different record there, none of its later records can be durable.
+        Returns False, and changes nothing, if this node already has the record at `end`: its later records may be
+        durable. A log with a different record at `end` is replaced, because none of its later records can be durable.
         """
         if end.last_lsn <= self.prefix.chained_lsn or self.prefix.has(end.last_lsn, end.origin_epoch):
             return False
@@ -302,7 +302,10 @@ class Acceptor(Generic[P]):
 
     @property
     def begun(self) -> bool:
-        """Whether the node knows at which LSN its epoch began. Before that it cannot be repaired."""
+        """Whether the node knows at which LSN its current epoch began.
+
+        Until the node knows this LSN, the gaps in its log cannot be repaired.
+        """
         return self._began_at is not None or self.log_epoch == self.epoch
 
     def missing(self) -> tuple[int, int]:

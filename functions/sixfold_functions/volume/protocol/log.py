@@ -168,19 +168,19 @@ class Prefix(Generic[P]):
         self._follow(self._islands.pop(self.chained_lsn + 1, None))
 
     def connect(self) -> None:
-        """Adds the waiting batches that continue the log without a gap.
+        """Appends the waiting batches to the log, as far as they continue it without a gap.
 
-        After a call of `branch`, they replace all batches above the LSN of that call.
+        If `branch` has chosen an earlier LSN to continue from, the log's old batches above that LSN are removed first.
         """
         if self._staged or self._base is not None:
             self._connect(len(self._staged))
         self._base = None
 
     def connect_durable(self, durable_lsn: int) -> bool:
-        """Like `connect`, but adds only the waiting batches up to `durable_lsn`. Returns True if it added any.
+        """Appends the waiting batches up to `durable_lsn` to the log. Returns True if it appended any.
 
-        The old batches that they would replace may be durable too. So nothing is added until the new batches reach at
-        least the current end of the log.
+        These batches may replace old batches at the end of the log, which may be durable too. So nothing is appended
+        until the new batches reach at least the current end of the log.
         """
         count = bisect.bisect_right(self._staged, durable_lsn, key=lambda entry: entry.last_lsn)
         if not count or self._staged[count - 1].last_lsn < self.complete_lsn:
@@ -200,7 +200,7 @@ class Prefix(Generic[P]):
         del self._staged[:count]
 
     def release(self, commit_lsn: int) -> None:
-        """Hands the batches up to `commit_lsn` over to `take_released`, because they can no longer change."""
+        """Marks the batches up to `commit_lsn` as final: they can no longer change. `take_released` returns them."""
         if self._entries and self._entries[0].last_lsn <= commit_lsn:
             count = bisect.bisect_right(self._entries, commit_lsn, key=lambda entry: entry.last_lsn)
             self._floor = self._ends[count - 1]
@@ -257,7 +257,7 @@ class Prefix(Generic[P]):
         return any((entry.last_lsn, entry.origin_epoch) == (lsn, origin_epoch) for entry in self.between(lsn, lsn))
 
     def agree(self, last_lsn: int) -> None:
-        """Notes that the new epoch's log has the same records up to `last_lsn`, so `connect` need not replace them."""
+        """Notes that this log matches the new writer's log up to `last_lsn`, so these records need not be replaced."""
         if self._base is not None and self._base < last_lsn:
             self.branch(last_lsn)
 

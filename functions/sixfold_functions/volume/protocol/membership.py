@@ -57,7 +57,10 @@ class Membership:
 
     @functools.cached_property
     def counting(self) -> tuple[Set, ...]:
-        """The sets of six nodes in each of which a quorum is needed now: one set, or two during a replacement."""
+        """Returns the sets of six storage nodes that count for quorums: one set, or two while a node is being replaced.
+
+        With two sets, an operation needs a quorum in both.
+        """
         return tuple(dict.fromkeys((*self.previous, *self.sets)))
 
     @functools.cached_property
@@ -148,9 +151,9 @@ class Membership:
         return dataclasses.replace(self, epoch=epoch)
 
     def settle(self) -> Membership:
-        """Returns this membership without the nodes of its previous version.
+        """Returns a copy of this membership in which the node sets of the previous version no longer count for quorums.
 
-        Call it once a write quorum has stored it.
+        Call it once a write quorum has stored this membership.
         """
         return dataclasses.replace(self, previous=())
 

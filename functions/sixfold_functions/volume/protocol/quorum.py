@@ -56,7 +56,10 @@ class Quorum:
         return all(sum(copy in copies for copy in members) >= self.write for members in sets)
 
     def lacks(self, copies: Collection[str], sets: Sets) -> int:
-        """How many more nodes than `copies` are needed for a write quorum, in the set of `sets` that lacks the most."""
+        """Returns how many nodes must be added to the nodes `copies` to form a write quorum.
+
+        The number is computed for each of the node sets `sets`, and the highest one is returned.
+        """
         return max(self.write - sum(copy in copies for copy in members) for members in sets)
 
     def reads(self, copies: Collection[str], sets: Sets) -> bool:

@@ -152,7 +152,10 @@ class Recovery:
         return self.membership.counting
 
     def newer(self) -> list[str]:
-        """Nodes that report a newer membership. The caller must read it from one of them."""
+        """Returns the storage nodes that report a newer membership (list of the volume's nodes) than this writer knows.
+
+        The caller must read that membership from one of these nodes.
+        """
         return [copy for copy, ack in self.reports.items() if tracker.is_newer(ack, self.membership)]
 
     def learn(self, membership: Membership, now: float) -> bool:

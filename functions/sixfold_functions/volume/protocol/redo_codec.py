@@ -200,9 +200,10 @@ class _Skimmer:
 
 
 def decode_header(data: bytes) -> VolumeRedoBatch | None:
-    """Decodes a batch without its records, and with only the last consistency point.
+    """Decodes the header fields of a batch, and skips the content of its records.
 
-    Returns None if the batch must be decoded in full: it has an older version, contains append requests, or is damaged.
+    In the result, each record is empty, and only the last consistency point (end of an append) is listed. Returns None
+    if the batch must be decoded in full: it has an older version, contains append requests, or is damaged.
     """
     if not data.startswith(_PREFIX):
         return None

@@ -157,16 +157,16 @@ class RepairPlan:
         return now - max(gap.tried_at, gap.since) >= wait_s
 
     def sent(self, copy: str, last_lsn: int, now: float) -> None:
-        """Notes that missing records up to `last_lsn` were sent to the node, but perhaps not all it lacks."""
+        """Notes that the missing records up to `last_lsn` were sent to the node `copy`. The node may lack more."""
         if (gap := self._gaps.get(copy)) is not None:
             gap.tried_at, gap.sent_lsn = now, max(gap.sent_lsn, last_lsn)
 
     def keep(self, copies: Collection[str]) -> None:
-        """Forgets what nodes lack, except for the nodes in `copies`."""
+        """Stops tracking the missing records of all storage nodes that are not in `copies`."""
         self._gaps = {copy: gap for copy, gap in self._gaps.items() if copy in copies}
 
     def copies(self) -> list[str]:
-        """Nodes that lack records, or that do not count yet."""
+        """Names of the storage nodes that lack records, or that do not count for the quorum yet."""
         return sorted(self._gaps)
 
 
@@ -219,7 +219,7 @@ class Own(NamedTuple):
 
     @property
     def lacks(self) -> bool:
-        """Whether the node knows that it lacks records or the start of its epoch."""
+        """Whether the node has a known gap in its log, or does not know at which LSN its epoch began."""
         return self.missing_last_lsn > 0 or not self.begun
 
     def progress(self) -> tuple[int, bool, int]:
@@ -255,9 +255,9 @@ def beginning(answer: VolumeReadReplied) -> VolumeLogTruncated | None:
 
 
 def leads(peer: VolumeNodeAcknowledged, mine: Own) -> bool:
-    """Whether this node (`mine`) can trust the records of `peer`.
+    """Whether this node (`mine`) can trust the records of the node that sent the acknowledgement `peer`.
 
-    That needs a peer whose log has caught up with the peer's own epoch, and that epoch must not be older than ours.
+    The other node's epoch must not be older than this node's. It must also have all records that its epoch began with.
     """
     return peer.log_epoch == peer.epoch >= mine.epoch
 
@@ -417,10 +417,10 @@ class GossipPlan:
 
 
 def sources(mine: Own, answers: Iterable[VolumeReadReplied]) -> list[str]:
-    """Returns the nodes at whose oldest record this node (`mine`) can start a new log.
+    """Returns the nodes from which this node (`mine`) can copy a new log, if its missing records no longer exist.
 
-    That is necessary if all other nodes have deleted the records that it lacks. The node that keeps the most records
-    comes first. The list is empty if a node still has the missing records.
+    The new log starts at the oldest record of such a node. The node that keeps the most records comes first. The list
+    is empty if any node still has the missing records.
     """
     able = [each for each in answers if leads(each.status, mine) or each.status.epoch <= mine.epoch]
     able = [each for each in able if each.status.commit_lsn > mine.reached_lsn]

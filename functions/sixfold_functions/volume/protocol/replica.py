@@ -63,12 +63,15 @@ class LagMeter:
         self._waiting.append((lsn, at_ms))
 
     def applied(self, lsn: int, now_ms: float) -> None:
-        """Notes that all records up to `lsn` are visible."""
+        """Notes that the replica has applied all records up to `lsn` at the time `now_ms`, and measures their lag."""
         while self._waiting and self._waiting[0][0] <= lsn:
             self.last_ms = max(now_ms - self._waiting.popleft()[1], 0.0)
 
     def behind_ms(self, now_ms: float) -> float | None:
-        """Age of the oldest durable record that is not visible yet. If all are visible, the last measured lag."""
+        """Returns the age of the oldest durable record that the replica has not applied yet.
+
+        If the replica has applied all of them, returns the last measured lag.
+        """
         return max(now_ms - self._waiting[0][1], 0.0) if self._waiting else self.last_ms
 
 
@@ -185,7 +188,10 @@ class Replica:
         self.lag.durable(durable_lsn, at_ms)
 
     def _move(self, epoch: int, kept_lsn: int = 0) -> None:
-        """Switches to `epoch` if it is newer. Drops waiting batches, unless they are durable or end by `kept_lsn`."""
+        """Switches to `epoch` if it is newer than the replica's epoch.
+
+        The switch drops the batches that wait to be applied, except those that are durable or end by `kept_lsn`.
+        """
         if epoch <= self.epoch:
             return
         self.epoch, self.heard_lsn = epoch, self.durable_lsn

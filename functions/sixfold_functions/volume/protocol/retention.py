@@ -39,7 +39,10 @@ def collectable_lsn(needs: Needs) -> int:
 
 
 def highest_lsn(state: PrefixState[Any]) -> int:
-    """Returns the highest LSN that a node had stored when it wrote the checkpoint `state`, also after a gap."""
+    """Returns the highest LSN that a node had stored when it wrote the checkpoint `state`.
+
+    Records after a gap in the node's log are included.
+    """
     waiting = (entry.last_lsn for entry in (*state.entries, *state.staged, *state.islands))
     return max([state.floor.last_lsn, *waiting])
 

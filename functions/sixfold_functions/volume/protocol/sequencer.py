@@ -117,9 +117,10 @@ class Sequencer(Generic[T]):
         self._clock_ms = 0
 
     def begin(self, epoch: int, durable_lsn: int, last_origin_epoch: int, clock_ms: int = 0) -> None:
-        """Starts `epoch` after `durable_lsn`, whose record was first written in `last_origin_epoch`.
+        """Starts to assign LSNs for the writer of `epoch`. The first new record follows `durable_lsn`.
 
-        Nodes have stored timestamps up to `clock_ms`. All new timestamps are higher.
+        `last_origin_epoch` is the epoch in which the record at `durable_lsn` was first written. `clock_ms` is the
+        highest timestamp that the nodes have stored. All new timestamps are higher.
         """
         self._epoch, self._last_origin, self._clock_ms = epoch, last_origin_epoch, clock_ms + 1
         self.last_lsn = self.durable_lsn = durable_lsn

@@ -32,7 +32,11 @@ class NodeProgress(enum.Enum):
 
 
 def standing(ack: VolumeNodeAcknowledged | None, epoch: int) -> NodeProgress:
-    """Returns whether the node that sent `ack` is behind `epoch`, catching up with it, in it, or ahead of it."""
+    """Compares the state of the node that sent `ack` with the writer's `epoch`.
+
+    The node is in an older epoch, in a newer one, or in the same one. In the same epoch, it is either still catching up
+    or has caught up. Without `ack`, its state is unknown.
+    """
     if ack is None:
         return NodeProgress.UNKNOWN
     if ack.epoch != epoch:
@@ -109,8 +113,8 @@ class QuorumTracker:
     def expected_acks(self, lsn: int) -> int:
         """Estimates how many more acknowledgements will arrive until all records up to `lsn` are durable.
 
-        These are the ones missing for a quorum, and late ones for the previous batch, which arrive first. Nodes that
-        are further behind may be down and are not expected.
+        It counts those that are missing for a write quorum. It adds the late acknowledgements of the previous batch,
+        because they arrive first. Nodes that are further behind may be down, so no late ones are expected from them.
         """
         counted = self.counted()
         level = [copy for copy, ack in counted.items() if ack.consistent_lsn >= lsn]
@@ -196,10 +200,10 @@ class _Notification(NamedTuple):
 
 
 class MembershipNotifier:
-    """Decides which nodes must be informed of the membership, with a delay between repetitions.
+    """Decides when the writer sends the membership (the list of the volume's nodes) to a node that lacks it.
 
-    A node that stopped sending acknowledgements is down. Members are then informed less and less often, removed nodes
-    only a few more times.
+    The message is repeated after a delay. A node that sends no acknowledgements is probably down. If it is a member,
+    the delay grows. If it was removed from the volume, the message is repeated only a few more times.
     """
 
     def __init__(self, *, retry_s: float = 1.0, silence_s_max: float = 60.0) -> None:

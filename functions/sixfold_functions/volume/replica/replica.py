@@ -139,7 +139,7 @@ class NodeSelector:
         self.use(FIRST)
 
     def use(self, membership: Membership) -> None:
-        """Sets the members. The replica stays with its node as long as that is a member."""
+        """Sets the storage nodes to choose from. The node that the replica reads now stays first if it is a member."""
         self._partitions = {place.copy: place.partition for place in membership.places}
 
         def order(place: placement.Place) -> tuple[bool, bool, str]:
@@ -149,7 +149,7 @@ class NodeSelector:
 
     @property
     def is_left(self) -> bool:
-        """Whether the node whose partition is read is no longer a member."""
+        """Whether the storage node whose bus partition the replica reads was removed from the volume."""
         return self.followed not in self.copies
 
     def prefer(self, answering: Container[str]) -> None:
@@ -184,7 +184,7 @@ async def report(replica: VolumeReplica, bus: Bus) -> None:
 
 
 async def release(replica: VolumeReplica, bus: Bus) -> None:
-    """Reports that the replica has stopped reading, so the volume need not keep states for it."""
+    """Tells the volume's writer that the replica has stopped reading, so old data need not be kept for it."""
     with contextlib.suppress(BusError, TimeoutError):
         async with asyncio.timeout(RELEASE_S):
             await bus.publish([_record(replica, released=True)])

@@ -31,9 +31,9 @@ class Past(Protocol):
 
 
 def is_shared(place: index.Place) -> bool:
-    """Whether the batch at `place` is in the source volume's backup.
+    """Whether a cloned volume reads the batch at `place` from its source volume's backup, not from the node's disk.
 
-    The place of such a batch has segment 0, and the batch's first LSN as position.
+    For such a batch, the segment number in `place` is 0, and the position is the batch's first LSN.
     """
     return not place.frame.segment
 
@@ -64,7 +64,10 @@ class AncestorLog:
 
     @property
     def start(self) -> End:
-        """Position before the first record that a clone reads from its source. A snapshot replaces earlier records."""
+        """Log position just before the first record that this clone reads from the backup of its source volume.
+
+        If there were earlier records, the clone gets their state from a snapshot.
+        """
         if self.origin is None:
             return End()
         lsn, epoch = self.origin.first_lsn - 1, self.origin.first_backlink_epoch

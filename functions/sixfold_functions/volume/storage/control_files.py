@@ -78,9 +78,9 @@ class LogStartFile:
         self.segment, self.lsn, self._slot = segment, lsn, 1 - self._slot
 
     def confirm(self) -> None:
-        """Writes and syncs the start of the log again, as `open` has read it. Raises LogFailedError.
+        """Writes the start of the log, which `open` has read, to the file again and syncs it. Raises LogFailedError.
 
-        The process that wrote them may have ended before its sync.
+        This is necessary because the previous process may have ended between its write and its sync.
         """
         self._slot = 1 - self._slot
         self.rise(self.segment, self.lsn)

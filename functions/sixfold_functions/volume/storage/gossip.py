@@ -46,9 +46,10 @@ class Gossip:
         rng: random.Random | None = None,
         timing: repair.Timing | None = None,
     ) -> None:
-        """Peers send their replies to `partition`, this node's partition of the topic for requests.
+        """Creates the object that fetches missing records for the storage node `copy` from other nodes.
 
-        `acknowledge` is called with the acknowledgement to send after records were fetched.
+        They reply to `partition`, which is this node's partition of the request topic. After records were fetched,
+        `acknowledge` is called with the acknowledgement to send.
         """
         self._copy = copy
         self._clock = clock

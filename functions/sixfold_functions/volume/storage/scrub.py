@@ -418,7 +418,7 @@ class Scrubber:
         await self._report(msgspec.structs.replace(word, done=True, mended=mended, error=error))
 
     async def _tell(self) -> None:
-        """Reports progress to waiting clients, also during a repair or an earlier request."""
+        """Regularly sends a progress report to each client that has requested a check of the log and still waits."""
         while True:
             if not self._asked:
                 self._begun.clear()

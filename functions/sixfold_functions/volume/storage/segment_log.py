@@ -169,9 +169,9 @@ class SegmentLog:
         return next(found, self.first)
 
     def _check_sealed(self, segment: int) -> None:
-        """Checks that a full segment file still has its end, usually by its end marker alone.
+        """Checks that the file of the full segment `segment` was not cut short. Raises LogDamagedError if it was.
 
-        Raises LogDamagedError.
+        It reads only the file's end marker. If that marker is missing, it reads the whole file.
         """
         file = self._files.get(segment)
         self._names.note(segment, file.size())

@@ -166,7 +166,10 @@ class SegmentRepair:
         raise NotMendedError(f"{self._label}: the batches of other copies do not fit into segment {damage.segment}")
 
     def _smallest(self, value: bytes) -> bytes:
-        """Makes the encoded batch `value` as short as possible: sets its original epoch and a durable LSN of 0."""
+        """Encodes the batch `value` again with smaller numbers, so that it needs as few bytes as possible.
+
+        Its epoch is set to the epoch in which it was first written, and its durable LSN to 0.
+        """
         event = self._decode(frames.Entry(frames.Kind.BATCH, -1, value))
         assert isinstance(event, VolumeRedoBatch)
         event = msgspec.structs.replace(event, epoch=event.origin_epoch, durable_lsn=0)
@@ -279,7 +282,10 @@ def _within(place: index.Place, damage: CorruptRange) -> bool:
 
 
 def _padded(entries: list[frames.Entry], room: int) -> list[frames.Entry]:
-    """Returns `entries`, made `room` bytes longer with zeros. Only a LOST or MENDED entry can take the zeros."""
+    """Returns the log `entries` with `room` zero bytes appended to one of them, so that they fill a given space.
+
+    Only an entry of the kind LOST or MENDED can be padded. Without such an entry, nothing is added.
+    """
     if not room:
         return entries
     able = [number for number, entry in enumerate(entries) if entry.kind in (frames.Kind.LOST, frames.Kind.MENDED)]

@@ -203,7 +203,10 @@ class StorageService:
         clock: clocks.Clock,
         pace: scrub.ScrubRate | None = None,
     ) -> None:
-        """`registered` tells whether the membership topic has an acknowledgement of this node."""
+        """Creates the service for the storage node `copy`.
+
+        `registered` says whether the membership topic already has this node's first acknowledgement to a writer.
+        """
         name, volume = copy.node.copy, copy.node.volume
         self._registered = registered
         self._bus = bus
@@ -303,12 +306,18 @@ class StorageService:
         return max(position, kept.start)
 
     def _has_heard_writer(self) -> bool:
-        """Whether the node's log has an epoch of a writer. A restored volume begins with an epoch of no writer."""
+        """Whether this node has stored the epoch of any writer.
+
+        The first epoch of a restored volume does not count, because the restore created it.
+        """
         node = self._copy.node
         return node.epoch > (node.origin.epoch if node.origin is not None else 0)
 
     async def _register(self) -> None:
-        """Stores the node's first acknowledgement to a writer in the membership topic. Call it before sending any."""
+        """Publishes the node's first acknowledgement to a writer on the membership topic, as proof that it had a log.
+
+        Call it before each acknowledgement is sent.
+        """
         if not self._registered and self._has_heard_writer():
             await self._publish(self._record(self._copy.node.acknowledgement(), self._topics.membership))
             self._registered = True

@@ -132,9 +132,9 @@ class AppendQueue(abc.ABC):
 
     @abc.abstractmethod
     def _quorum_lost(self, what: str, *, since: float, outcome: str) -> errors.QuorumLostError:
-        """Creates the error for a timeout.
+        """Creates the error for an operation that timed out while it waited for a quorum of storage nodes.
 
-        It names the nodes that have acknowledged anything after the time `since`.
+        The message names the nodes that have sent an acknowledgement after the time `since`.
         """
 
     @abc.abstractmethod

@@ -66,9 +66,9 @@ class MembershipManager:
     # -- takeover --------------------------------------------------------------------------------------------------
 
     async def learn(self) -> bool:
-        """Reads a newer membership from a node that has reported one.
+        """Fetches the membership (the list of the volume's nodes) from a node that has reported a newer version of it.
 
-        Returns True if one was found. Then the epoch must be started on its members, too.
+        Returns True if it got a newer one. The caller must then start this writer's epoch on those nodes, too.
         """
         writer = self._writer
         for copy in writer.recovery.newer():
@@ -126,10 +126,10 @@ class MembershipManager:
             self._due.clear()
 
     async def _advance_change(self) -> None:
-        """Publishes the steps of a node's replacement that follow without a request.
+        """Publishes the automatic steps of a storage node's replacement when they are due.
 
-        A membership is marked as settled once a write quorum has stored it. The old node is removed once the new node
-        has caught up.
+        Once a write quorum has stored a new membership, it is marked as settled: the previous one no longer counts.
+        Once the new node has caught up, the old node is removed.
         """
         while (following := tracker.following(self._writer.tracker)) is not None:
             if following.settled:
@@ -157,9 +157,9 @@ class MembershipManager:
             await self._propose(self._now.undone())
 
     async def _propose(self, membership: Membership, request_id: str = "") -> None:
-        """Publishes `membership` on the bus, and only then uses it.
+        """Publishes the new list of storage nodes `membership` on the bus, and only then starts to use it.
 
-        So a later writer can find every node that got data.
+        Because of this order, a later writer can find every node that has received records.
         """
         before = self._now
         await discovery.grow(self._writer.bus, self._writer.volume, membership)

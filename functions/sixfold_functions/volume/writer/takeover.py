@@ -56,9 +56,10 @@ async def announce_recovered_results(writer: WriterState) -> int:
 
 
 async def read(writer: WriterState, first_lsn: int, last_lsn: int) -> list[VolumeRedoBatch]:
-    """Reads stored batches from any node of the epoch that has them; empty if no node replies.
+    """Reads the batches from `first_lsn` to `last_lsn` that fit into one reply, from a node in the writer's epoch.
 
-    Raises CompactedError if no available node has the records any more. The error is from the node that keeps the most.
+    Returns an empty list if no node replies. Raises CompactedError if all available nodes have deleted the records.
+    That error comes from the node that has deleted the fewest records.
     """
     gone: node_client.CompactedError | None = None
     for source in writer.repairer.sources(first_lsn, but=""):

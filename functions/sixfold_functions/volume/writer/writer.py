@@ -181,9 +181,9 @@ class VolumeWriter(append_queue.AppendQueue):
             task.add_done_callback(self._task_done)
 
     async def _hold(self) -> None:
-        """Takes over the volume, then publishes announcements until cancelled.
+        """Takes over the volume, then publishes the durable LSN and the results of append requests until cancelled.
 
-        The first ones are results that an earlier writer did not announce.
+        It begins with the results that an earlier writer did not publish.
         """
         await takeover.recover(self.state, self.members)
         self.advance()
