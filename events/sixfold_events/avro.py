@@ -124,7 +124,7 @@ def summary_of(cls: type[Any]) -> str:
 
 
 def options_of(hint: Any) -> Field:
-    """The options declared with `Annotated[…, Field(…)]`."""
+    """Returns the `Field` options in the type hint `Annotated[…, Field(…)]`; the default options if it has none."""
     return next((each for each in getattr(hint, "__metadata__", ()) if isinstance(each, Field)), _NO_OPTIONS)
 
 
@@ -460,9 +460,9 @@ def read(value: bytes, headers: Iterable[tuple[str, bytes | None]]) -> ParsedPre
 
 
 def schema_id_bytes(value: bytes) -> int:
-    """Size of the schema id at the start of `value`; 0 if there is none.
+    """Returns the size in bytes of the schema id at the start of `value`; 0 if there is none.
 
-    For JSON and Protobuf, which never start with the bytes 0 or 1.
+    Use it for JSON and Protobuf values. Their data never starts with the bytes 0 or 1, which mark a schema id.
     """
     return {ID_MAGIC: PREFIX_BYTES, GUID_MAGIC: GUID_BYTES}.get(value[0], 0) if value else 0
 

@@ -163,7 +163,10 @@ def _mismatch(reader: Any, writer: Any) -> Reason:
 
 
 def _encrypted(reader: Any, writer: Any) -> list[Reason]:
-    """Returns a reason if a field is encrypted in only one of the versions, or if its plaintext is incompatible."""
+    """Compares an encrypted field in two schema versions. Returns the reasons why they are incompatible.
+
+    `reader` and `writer` are the schemas of its plaintext; None for a version that does not encrypt the field.
+    """
     if reader is None or writer is None:
         text = "is encrypted in only one of the versions; use a new field name for this change"
         return [Reason("", text)]

@@ -65,7 +65,8 @@ def as_read_by(reader: Any, writer: Any) -> Any:
 def as_written_by(reader: Any, writer: Any) -> Any:
     """Returns a copy of the Avro schema `reader` that can read the enum and fixed fields of the schema `writer`.
 
-    Such fields of type string or bytes get the writer's type. Returns `reader` itself if `writer` has no enum or fixed.
+    Where `writer` has an enum or a fixed and `reader` has a string or bytes, the copy gets the writer's type. Returns
+    `reader` itself if `writer` has no enum or fixed.
     """
     named = {_short(each["name"]): each for each in _definitions(writer)}
     if not any(each["type"] in _NAMED_VALUES for each in named.values()):

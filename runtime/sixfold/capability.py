@@ -71,7 +71,10 @@ class FormatError(errors.SixfoldError):
 
 @dataclass(frozen=True, kw_only=True)
 class Format:
-    """A format of stored data. `sixfold up` refuses a data folder with a version of it that it cannot read."""
+    """A format of stored data, with the versions of it that this release of Sixfold can read.
+
+    `sixfold up` refuses a data folder that contains any other version.
+    """
 
     name: str
     summary: str

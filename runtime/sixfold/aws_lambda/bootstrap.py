@@ -251,7 +251,10 @@ def respond(handler: Callable[[Any, Any], Any], payload: bytes, context: LambdaC
 
 @functools.cache
 def _event_loop() -> Any:
-    """The event loop for all calls, because objects that a handler keeps between calls are bound to it."""
+    """Returns the one event loop that runs all calls of an async handler.
+
+    Calls share it because objects that a handler keeps between calls, such as connections, are bound to their loop.
+    """
     import asyncio
 
     loop = asyncio.new_event_loop()
@@ -260,7 +263,7 @@ def _event_loop() -> Any:
 
 
 def failure(error: Exception) -> bytes:
-    """Encodes an error in AWS's format, with the names of its classes."""
+    """Encodes an exception as JSON in AWS's error format, and adds the names of its class and base classes."""
     if isinstance(error, ReportedError):
         found = {"errorType": error.kind, "errorMessage": str(error), "stackTrace": error.stack, "classes": []}
     else:

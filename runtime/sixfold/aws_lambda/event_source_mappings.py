@@ -83,7 +83,7 @@ def function_of(mapping: EventSourceMappingChanged, target: LambdaFunction) -> L
 
 
 class EventSourceMappingRunner:
-    """Runs the mappings of one process."""
+    """Runs a worker in this process for each event source mapping, which passes records to a Lambda handler."""
 
     def __init__(
         self, process: Process, functions: Mapping[str, LambdaFunction], *, limits: WorkerSettings = DEFAULT
@@ -406,7 +406,7 @@ LIST_DEFAULT = 100
 
 
 def routes(gateway: Gateway, functions: Mapping[str, AnyFunction]) -> list[Route]:
-    """Creates the routes for event source mappings of `functions`, by name."""
+    """Creates the HTTP routes of the API for event source mappings. `functions` has the functions by name."""
     operations = _Operations(gateway, functions)
     gateway.on_stop.append(operations.close)
     handlers = {
@@ -437,7 +437,7 @@ class _Operations:
         self._changing = FileLock(process.data_dir / control.FOLDER / "lambda.mappings.lock")
 
     async def close(self) -> None:
-        """Stops reading the topic."""
+        """Stops reading the topic in which the event source mappings are stored."""
         await self._follower.close()
 
     async def create(self, call: Call) -> Mapping[str, Any]:

@@ -56,8 +56,8 @@ class Configuration:
 def reference_of(handler: Callable[[Any, Any], Any], holds: Callable[[Any], bool]) -> HandlerReference:
     """Finds the module attribute from which another process can import `handler`.
 
-    Its value is `handler` itself, or an object for which `holds` returns True. Raises DeclarationError if there is
-    none.
+    The attribute's value is `handler` itself, or a wrapper of it, for which `holds` returns True. Raises
+    DeclarationError if there is no such attribute.
     """
     own = sys.modules.get(getattr(handler, "__module__", ""))
     namespaces = [
@@ -79,7 +79,10 @@ def reference_of(handler: Callable[[Any, Any], Any], holds: Callable[[Any], bool
 
 
 def _method(namespace: dict[str, Any], handler: Callable[[Any, Any], Any]) -> str | None:
-    """The name of a static or class method, for example `Orders.handler`."""
+    """Returns the name of `handler` if it is a static or class method, for example `Orders.handler`.
+
+    Returns None if it is not a method of a class in `namespace`.
+    """
     name = getattr(handler, "__qualname__", "")
     first, *rest = name.split(".")
     found = functools.reduce(lambda value, each: getattr(value, each, None), rest, namespace.get(first))
@@ -136,7 +139,7 @@ def _name(cls: type) -> str:
 
 
 class ExecutionEnvironment:
-    """One process with one function's handler."""
+    """A child process that runs the handler of one Lambda function, one call at a time."""
 
     def __init__(self, configuration: Configuration, log_stream: str) -> None:
         self._function = configuration
@@ -176,7 +179,11 @@ class ExecutionEnvironment:
     async def invoke(
         self, payload: bytes, request_id: str, client_context: Any, log: Callable[[bytes], None] | None
     ) -> bytes:
-        """Same as `ExecutionEnvironments.invoke`."""
+        """Calls the handler with the event `payload` and returns its result, both as JSON.
+
+        `log` is called with the handler's output. Raises HandlerError if the handler failed, AttemptTimeoutError, and
+        ChildGoneError if the process ended.
+        """
         function = self._function
         call = {
             "request_id": request_id,
@@ -293,5 +300,5 @@ class ExecutionEnvironments:
 
 
 def open_environments(process: Process) -> ExecutionEnvironments:
-    """Opens the handler processes of `process`. Pass this function to `process.resources.get`."""
+    """Creates the pool of Lambda handler processes for `process`. Pass this function to `process.resources.get`."""
     return ExecutionEnvironments(process)

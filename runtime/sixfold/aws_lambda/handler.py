@@ -182,9 +182,9 @@ MEMORY_MB = 128
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class LambdaFunction(Function[Any, Any]):
-    """A `Function` whose `handler` calls `code` with Lambda's arguments.
+    """A Sixfold `Function` that runs an AWS Lambda handler, which is in the attribute `code`.
 
-    Calling the object calls `code` in this process.
+    Calling this object with `(event, context)` runs the Lambda handler directly, in the current process.
     """
 
     code: Code | HandlerReference

@@ -53,7 +53,7 @@ class Tail:
         self._lock = threading.Lock()
 
     def write(self, text: str | bytes) -> None:
-        """Adds text and drops the oldest."""
+        """Appends `text` to the log. Drops old text that is no longer within the last `BYTES_MAX` bytes."""
         data = (text.encode(errors="replace") if isinstance(text, str) else text)[-BYTES_MAX:]
         with self._lock:
             self._lines.append(data)
@@ -100,7 +100,7 @@ class _Tee(io.TextIOBase):
 
     @property
     def buffer(self) -> BinaryIO:
-        """The stream for bytes, which are not captured."""
+        """The binary buffer of the original stream. Bytes written to it are not copied to the call's log."""
         return self.stream.buffer
 
     def flush(self) -> None:

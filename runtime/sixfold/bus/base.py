@@ -84,10 +84,10 @@ class Channel(Protocol):
     async def store(self, records: Sequence[NewRecord], partitions: Sequence[int]) -> None:
         """Stores all `records` in each of `partitions`.
 
-        They must have the same topic and no partition of their own.
+        The records must all have the same topic, and must not name a partition.
 
-        A channel that writes may receive them before they are in the log. They then have the offset of an earlier
-        record, so that a reader that resumes after this offset misses nothing.
+        A reading channel that has also written may receive the records before they are in the log. They then carry the
+        offset of an earlier record, so that a reader that resumes after this offset misses nothing.
 
         Raises the errors of `Bus.publish`. Some records may then be stored or received in some of the partitions.
         """
@@ -346,9 +346,11 @@ class Consumer(Protocol):
 
     @property
     def standby_lag(self) -> int | None:
-        """Upper bound of the rows that the standby replicas lacked at the last check, a few seconds ago.
+        """Returns how many state rows this member's standby replicas are behind, at most.
 
-        None if there are no standby replicas, on the embedded bus, and before the first check after an assignment.
+        Standby replicas are local copies of the tables that other members own. The number is from the last check, a few
+        seconds ago. It is None without standby replicas, on the embedded bus, and before the first check after an
+        assignment.
         """
 
     @property
@@ -485,9 +487,10 @@ class Bus(Protocol):
     ) -> Consumer:
         """Creates a consumer of exactly these partitions, without rebalances.
 
-        With `group`, it uses and may commit its offsets.
+        With `group`, the consumer uses the committed offsets of that group, and may commit new ones.
 
-        Two such consumers of the same partition and group are not fenced. The caller must prevent this.
+        The bus does not stop two such consumers from committing for the same partition and group. The caller must
+        prevent this.
         """
 
     def channel(self, partition: TopicPartition, offset: int | None = None) -> Channel:

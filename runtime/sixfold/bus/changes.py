@@ -20,7 +20,7 @@ PAGE_BYTES = 4 * 1024 * 1024
 
 
 class NotEmptyError(BusError):
-    """The bus of an import already has records."""
+    """A backup cannot be imported, because the target bus already has records."""
 
 
 class Topic(msgspec.Struct, frozen=True, array_like=True):
@@ -93,9 +93,11 @@ class Exporter(Protocol):
     """Reads the changes of a bus page by page, for a backup. After an error or a cancelled read, use a new exporter."""
 
     async def read(self, positions: Mapping[str, int]) -> Page:
-        """Returns all topics and commits, the records from `positions` on, and the rows changed since the last call.
+        """Returns the next page of changes for a backup. Raises BusError.
 
-        `positions` has the next offset by `position_key`. Other partitions are read from their start. Raises BusError.
+        The page has all topics and committed offsets, the records from `positions` on, and the table rows that changed
+        since the last call. `positions` has the next offset to read for each partition; `position_key` makes its keys.
+        Partitions that are not in it are read from their start.
         """
 
 

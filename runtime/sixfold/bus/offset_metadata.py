@@ -1,6 +1,7 @@
-"""Metadata of committed offsets: records finished beyond them, and failed attempts of unfinished ones.
+"""Encodes a worker's progress beyond a committed offset as text, which is stored as that offset's metadata.
 
-After a restart, a worker uses it to skip finished records and to continue counting attempts.
+The text tells which later records are already finished, and how often unfinished ones have failed. After a restart, a
+worker uses it to skip finished records and to continue counting attempts.
 
 Kafka stores this text with each committed offset (up to 4,096 bytes by default, `offset.metadata.max.bytes`). It
 consists of ``gaps:`` and ``tries:``, separated by a semicolon. Each part is a base64url text of LEB128 numbers.

@@ -106,7 +106,10 @@ class TopicView:
         *,
         stalled_s: float = STALLED_S,
     ) -> None:
-        """If the bus returns nothing for `stalled_s`, `catch_up` fails instead of using an outdated view."""
+        """Creates a view of `topic`; `catch_up` reads its events and passes them to `apply`.
+
+        If the bus returns nothing for `stalled_s` seconds, `catch_up` fails, so that no outdated view is used.
+        """
         self._partition = TopicPartition(topic, 0)
         self._bus = bus
         self._registry = registry

@@ -121,7 +121,7 @@ def settle(
 
 
 def above(rows: Rows, limit: int) -> int | None:
-    """Size of the largest row with its key if it exceeds `limit`, else None."""
+    """Returns the size in bytes of the largest row (key and value) if that exceeds `limit`; otherwise None."""
     # Fast path: there are ten thousand rows per second, and almost none needs the exact check.
     if max(map(len, rows), default=0) + max(map(len, filter(None, rows.values())), default=0) <= limit:
         return None

@@ -181,9 +181,10 @@ def _executed(path: Path, name: str) -> types.ModuleType:
 
 
 def _located(path: Path) -> tuple[Path, str]:
-    """The file's absolute path and its module name. Extends `sys.path` so that its own imports work.
+    """Returns the absolute path and the module name of a Python file.
 
-    Its directory is a package if it has an `__init__.py`, or if the file contains `from .` imports.
+    Also extends `sys.path`, so that the imports in the file work. The file's directory counts as a package if it has an
+    `__init__.py`, or if the file contains `from .` imports.
     """
     path = path.absolute()
     if not path.is_file():

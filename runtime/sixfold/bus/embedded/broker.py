@@ -264,10 +264,10 @@ class PendingFetches:
 
 
 def _skip(fetch: protocol.Fetch, batch: protocol.Stored) -> list[protocol.Stored]:
-    """Advances a streaming fetch past a batch that the reader got directly from the writer.
+    """Advances `fetch` past a batch that its reader already got directly from the writer.
 
-    Every `CONFIRM_RECORDS` offsets, it returns the batch without its records, to confirm that the log has them.
-    Otherwise it returns an empty list.
+    Returns the batches to send to the reader, usually none. Once every `CONFIRM_RECORDS` offsets, it returns this batch
+    without its records, to confirm that the log has stored them.
     """
     end = batch.last_offset + 1
     fetch.wants = [(batch.partition, end)]
@@ -279,7 +279,7 @@ def _skip(fetch: protocol.Fetch, batch: protocol.Stored) -> list[protocol.Stored
 def _answer(session: Session, fetch: protocol.Fetch, found: list[protocol.Stored]) -> bool:
     """Sends the batches `found` to the client, if there are any. Returns whether `fetch` is finished.
 
-    A streaming fetch continues after these batches until it has brought its `bytes_max`.
+    A normal fetch is finished after one response. A fetch with `stream` set stays open until `bytes_max` were sent.
     """
     if not found:
         return False
@@ -487,7 +487,10 @@ class Broker:
             raise validation.too_large(spec, batch.record_bytes)
 
     def _stored(self, write: protocol.Write) -> list[int] | None:
-        """Base offsets of a write that an earlier owner of the log stored before it died; None if it was not stored."""
+        """Checks whether a repeated write was already stored by an earlier broker process, which then died.
+
+        Returns the first offset of each of its batches; None if the write was not stored.
+        """
         self._committer.flush()
         bases: list[int] = []
         seen: dict[int, int] = {}

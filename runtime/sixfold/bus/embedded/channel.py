@@ -1,13 +1,14 @@
-"""`Channel` of the embedded back end.
+"""The `Channel` of the embedded bus: a connection with low delay that reads one partition and writes to any.
 
-A channel that writes has a datagram socket for its partition. Other channels send to it directly, past the owner of the
-log. If that socket is missing or full, records come through the log. So the socket only saves time.
+Once a channel has written, it has a datagram socket for the partition that it reads. Other channels send records
+directly to this socket, bypassing the process that owns the log. If the socket is missing or full, the records arrive
+through the log. So the socket only saves time.
 
-- A batch (`store`) goes to the sockets of its partitions, and to the owner. It carries the offset that the writer
-  expects it to get. The reader takes it only if it follows the last one without a gap. The owner then leaves it out of
-  the reader's fetch, unless it got another offset.
-- An answer (`send`) replaces the one before, so the log does not need all of them. Only the newest one is stored every
-  `Settings.answer_delay_s`.
+- `store` sends a batch to the sockets of its partitions, and to the log's owner. The batch carries the offset that the
+  writer expects it to get. The reader accepts it only if it follows the previous batch without a gap. The owner then
+  does not send it to the reader again, unless it got another offset.
+- `send` sends a record that replaces the previous one, so the log does not need all of them. Only the newest one is
+  stored every `Settings.answer_delay_s`.
 """
 
 from __future__ import annotations
@@ -162,9 +163,8 @@ def inbox_path(folder: Path, partition: int) -> Path:
 class EmbeddedChannel:
     """The `Channel` of the embedded bus: reads one partition and writes to any, with low delay.
 
-    Writes do not wait for the disk, and several partitions share one stored payload. One fetch brings all records until
-    `Settings.fetch_bytes_max` are used up, and as much may come directly. No more than that waits for a reader that is
-    slow or stopped.
+    Writes do not wait for the disk. Records that go to several partitions are stored only once. A slow or stopped
+    reader buffers at most `Settings.fetch_bytes_max` from the log, and the same amount that writers sent directly.
     """
 
     def __init__(
@@ -350,16 +350,19 @@ class EmbeddedChannel:
         self._wake_or_fetch()
 
     def _is_next(self, head: Head) -> bool:
-        """Whether this channel has all batches that the writer sent before the one with the header `head`.
+        """Whether the batch with the header `head` is the next one in order, so that no earlier batch is missing.
 
-        The expected offset alone does not show this if the partition has other writers.
+        Comparing offsets is not enough if the partition has several writers.
         """
         if head.offset != max(self._next, self._early_end):
             return False
         return head.sequence == self._early_sequence or (head.settled and head.offset == self._next)
 
     def _take(self, payload: bytes, offset: int) -> int:
-        """Keeps the records of a datagram, all with `offset`. Returns their number; 0 if the payload is damaged."""
+        """Decodes the records of a datagram and queues them for `receive`. Each one gets the offset `offset`.
+
+        Returns the number of records; 0 if the payload is damaged.
+        """
         try:
             entries = record_batch.entries(payload, 0)
         except msgspec.DecodeError:

@@ -64,10 +64,9 @@ class TopicCache:
         return topic.partitions[partition.partition]
 
     async def fresh(self, ask: Callable[[], Awaitable[T]]) -> T:
-        """Returns the result of `ask`.
+        """Calls `ask` and returns its result. After an UnknownTopicError, refreshes the cache and tries once more.
 
-        If it raises UnknownTopicError, reads the topics and calls it again: the topic may have been deleted and created
-        again with new partition ids.
+        The topic may have been deleted and created again, with new partition ids.
         """
         try:
             return await ask()
@@ -191,6 +190,6 @@ class TopicCache:
 
 
 def _ignore_error(refreshing: asyncio.Task[None]) -> None:
-    """Prevents a warning about an error that no caller waits for any more."""
+    """Retrieves the exception of a finished task, so that asyncio does not warn if no caller awaits the task."""
     if not refreshing.cancelled():
         refreshing.exception()

@@ -47,7 +47,10 @@ class FetchState:
         self._partitions: frozenset[int] = frozenset()
 
     def fetch(self, consumer: int, wants: Mapping[int, int], bytes_max: int) -> protocol.Fetch | None:
-        """The fetch to send for these offsets by partition; None if they were already requested."""
+        """Creates a fetch request for `wants`, which has the next offset to read by partition id.
+
+        Returns None if `wants` is empty, or if the waiting request already covers all these partitions.
+        """
         if not wants or self._partitions.issuperset(wants):
             return None
         self._token += 1
@@ -182,7 +185,10 @@ def damaged(partition: TopicPartition, batch: protocol.Stored, error: Exception)
 
 
 class _Doubt(NamedTuple):
-    """A commit with an unknown result. Repeating it uses the same write, so it is stored only once."""
+    """A commit that got no reply in time, so it may or may not be stored.
+
+    If the caller repeats the commit, the consumer waits for the same request again, so it is stored only once.
+    """
 
     records: Sequence[NewRecord]
     state: State
@@ -235,7 +241,7 @@ class BaseConsumer:
 
     @property
     def standby_lag(self) -> None:
-        """None: all members read the same log, so there are no replicas."""
+        """Always returns None. The embedded bus has no standby replicas, because all members read the same log."""
 
     def assignment(self) -> frozenset[TopicPartition]:
         return frozenset(self._buffers)
@@ -287,7 +293,7 @@ class BaseConsumer:
         return taken
 
     def _pump(self) -> None:
-        """Sends a fetch for the partitions with few buffered records, unless one already waits for all of them."""
+        """Requests more records for the partitions whose buffers are low, unless they are all requested already."""
         if not self._number:
             return
         wants = {
@@ -412,7 +418,10 @@ class BaseConsumer:
         return (found or b"").decode()
 
     def _take_doubt(self, *wanted: object) -> _Doubt | None:
-        """Returns the previous commit if its outcome is unknown and it equals `wanted`. Drops any other."""
+        """Returns the previous commit if it got no reply and the caller now repeats it; otherwise None.
+
+        `wanted` has the records, state and offsets of the new commit. If they differ, the previous one is forgotten.
+        """
         doubt, self._doubt = self._doubt, None
         if doubt is None or doubt[:3] == wanted:
             return doubt

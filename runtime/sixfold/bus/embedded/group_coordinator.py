@@ -40,7 +40,7 @@ def assign(
     partitions: Mapping[str, Sequence[int]],
     current: Mapping[int, int],
 ) -> dict[int, int]:
-    """Returns the target member of each partition.
+    """Distributes partitions evenly over the members of a consumer group. Returns the member for each partition id.
 
     `members` has the topics of each member, in the order of joining. `partitions` has the partition ids by topic, in
     the order of their numbers. `current` has the present owner by partition. Partitions of topics without a subscriber
@@ -86,9 +86,10 @@ def shares_of(members: Mapping[int, frozenset[str]], partitions: Mapping[str, Se
 
 
 def _keeper(share: Share, ids: Sequence[int], current: Mapping[int, int]) -> int | None:
-    """Returns the subscriber of `share` that now owns most of the partitions `ids`; None if none owns any.
+    """Selects the group member that keeps `share`, a set of partitions that are assigned together.
 
-    In a tie, the member with the lowest number wins.
+    This is the subscriber that now owns most of the share's partitions, `ids`. In a tie, the member with the lowest
+    number wins. Returns None if no subscriber owns any of them.
     """
     having = Counter(current[partition] for partition in ids if current.get(partition) in share[0])
     return min(having, key=lambda member: (-having[member], member), default=None)
@@ -235,7 +236,10 @@ class Group:
         return actions
 
     def _held_back(self, partitions: Mapping[str, Sequence[int]], target: Mapping[int, int]) -> set[int]:
-        """Partitions that must wait because another member has not released others with the same number."""
+        """Returns the partitions that cannot be given to their `target` member yet.
+
+        Partitions with the same number move together, so all of them wait until the previous owner has released each.
+        """
         return {
             partition
             for ids in shares_of(self.members, partitions).values()
@@ -270,9 +274,10 @@ class Coordinator:
         grace_s: float,
         broken: Callable[[Exception], None],
     ) -> None:
-        """For `grace_s` after the start, members keep the partitions that they claim, and no others are assigned.
+        """Creates the coordinator, which assigns no new partitions during the first `grace_s` seconds.
 
-        This lets members reconnect after the last owner of the log died. `broken` is called if scheduled work failed.
+        In this time, members can reconnect after the previous broker process died, and keep the partitions that they
+        had. `broken` is called if scheduled work failed.
         """
         self._store = store
         self._progress = progress
@@ -359,7 +364,7 @@ class Coordinator:
         self._remove([member for member in gone if member.join.member is None])
 
     def _give_up(self, number: int) -> None:
-        """Removes a static member that did not return in time."""
+        """Removes a group member whose partitions were reserved for it, if it has not reconnected in time."""
         if number not in self._silent:
             return
         self._silent.discard(number)

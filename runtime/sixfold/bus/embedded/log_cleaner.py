@@ -177,7 +177,10 @@ BATCHES_PER_STEP = 200
 
 
 def due(log: Log, spec: TopicSpec, store: Store, now_ms: int) -> bool:
-    """Whether retention deletes the oldest batch of a partition now. Reads the file only once per oldest batch."""
+    """Whether the oldest batch of a partition exceeds the topic's retention limits and must be deleted now.
+
+    The batch's metadata is cached in `log`, so repeated calls do not read the file.
+    """
     if log.start == log.end or spec.cleanup is not Cleanup.DELETE:
         return False
     if log.head is None:

@@ -86,7 +86,7 @@ class FrameProtocol(asyncio.Protocol, abc.ABC):
                 self.transport.abort()
 
     def _parse(self, buffer: bytes | bytearray) -> int:
-        """Handles the complete frames in `buffer`. Returns their size."""
+        """Decodes each complete frame in `buffer` and passes it to `received`. Returns the number of bytes used."""
         at = 0
         size = len(buffer)
         with memoryview(buffer) as view:
@@ -144,9 +144,10 @@ class State(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Stored(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A batch of records as the log has stored it. An empty `payload` means that no records are sent for its offsets.
+    """A stored batch of records with its range of offsets, as the broker sends it to a reader.
 
-    Without a payload, it stands for offsets that have no records any more, or whose records the reader got directly.
+    `payload` is empty if these offsets have no records any more, or if the reader already got the records directly from
+    their writer.
     """
 
     partition: int

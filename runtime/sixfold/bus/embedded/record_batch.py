@@ -55,7 +55,10 @@ def payload(encoded: Sequence[bytes]) -> bytes:
 
 
 def compacted(distances: Sequence[int], entries: Sequence[Entry]) -> bytes:
-    """Encodes a batch whose offsets have gaps. The offset of a record is the batch's base offset plus its distance."""
+    """Encodes a batch whose offsets have gaps, as compaction leaves them.
+
+    `distances` has, for each entry, its offset minus the base offset of the batch.
+    """
     return _encoder.encode((distances, entries))
 
 

@@ -244,7 +244,7 @@ SHARED_BYTES_MIN = 2000
 
 
 class Head(msgspec.Struct, frozen=True, gc=False):
-    """Data of a batch that decides whether retention deletes it."""
+    """The metadata of a stored batch that is needed to decide whether the batch exceeds the retention limits."""
 
     last_offset: int
     timestamp_max: int
@@ -407,9 +407,10 @@ class Store:
         return base
 
     def find(self, partition: int, producer: int, sequence: int, count: int, since_ms: int) -> int | None:
-        """Finds the batch that `producer` stored as `sequence` after `since_ms`. Returns its base offset.
+        """Finds a batch that a write request has stored in `partition`. Returns its first offset, or None.
 
-        A request may hold several batches of one partition; `count` is the number of those before the requested one.
+        `producer` and `sequence` identify the request, which was sent at the time `since_ms`. A request may have
+        several batches for one partition; `count` selects one of them, starting at 0.
         """
         found = []
         first, last = bounds(partition)

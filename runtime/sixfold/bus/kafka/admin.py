@@ -333,7 +333,7 @@ class TopicAdmin:
             raise validation.no_partition(partition.topic, partition.partition, count)
 
     def known(self, name: str) -> Topic | None:
-        """The topic if it is cached."""
+        """Returns the cached partition count and limits of a topic; None if the topic is not in the cache."""
         return self._known.get(name)
 
     async def confirm(self, names: Iterable[str]) -> None:

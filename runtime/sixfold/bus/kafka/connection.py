@@ -279,11 +279,11 @@ SILENT_S = 10
 
 
 def close_when_silent(opened: Any) -> None:
-    """Lets the kernel close an aiokafka connection to a machine that is cut off, also while the connection is idle.
+    """Sets TCP timeouts on an aiokafka connection, so that the kernel closes it soon if the broker is unreachable.
 
-    Otherwise that takes a quarter of an hour. aiokafka keeps a connection whose request was cancelled, and goes on
-    choosing that broker; a write without a response notices nothing. A busy broker is not affected, because its kernel
-    acknowledges. Source: tcp(7).
+    This also works while the connection is idle. By default, the kernel needs a quarter of an hour. Meanwhile, aiokafka
+    would keep using that broker: it keeps a connection whose request was cancelled, and a write that expects no
+    response sees no error. A busy broker is not affected, because its kernel acknowledges the packets. Source: tcp(7).
     """
     if getattr(opened, "closes_when_silent", False) or opened._writer is None:
         return
@@ -297,10 +297,10 @@ def close_when_silent(opened: Any) -> None:
 
 
 def _watch_connections(network: Any) -> None:
-    """Makes aiokafka's inner client notice a broker that is cut off, and wait between attempts if all are down.
+    """Patches aiokafka's client `network` to detect unreachable brokers, and to pause if all brokers are down.
 
-    aiokafka 0.14 has no reconnect backoff. Each request tries again after `retry_backoff_ms`, which is short for the
-    sake of latency. A few processes then take the processor time that a broker on the same machine needs to start.
+    aiokafka 0.14 has no reconnect backoff. Each request tries again after `retry_backoff_ms`, which is short to keep
+    latency low. Without the pause, a few processes would use up the CPU time that a local broker needs to start.
     """
     connect = network._get_conn
 

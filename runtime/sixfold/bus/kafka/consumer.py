@@ -79,7 +79,7 @@ class Assignor:
         }
 
     def on_assignment(self, assignment: Any) -> None:
-        """Calls the callback `taken`.
+        """Reports a new assignment of partitions by calling `taken`, the callback that the constructor got.
 
         aiokafka calls this right after an assignment, before any other task can fetch.
         """

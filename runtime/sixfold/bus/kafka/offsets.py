@@ -44,7 +44,10 @@ async def written(client: Any, partitions: Iterable[TopicPartition]) -> dict[Top
 
 
 async def at(client: Any, partitions: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
-    """Offsets of the first records with this or a later timestamp (in ms); the ends if there are none."""
+    """Returns, for each partition, the offset of the first record at or after a given time.
+
+    `partitions` has that time in milliseconds for each partition. Without such a record, the result is the end offset.
+    """
     found = await client.offsets_for_times({admin.kafka_partition(p): stamp for p, stamp in partitions.items()})
     offsets = {TopicPartition(p.topic, p.partition): entry.offset for p, entry in found.items() if entry}
     if len(offsets) < len(partitions):
@@ -81,10 +84,10 @@ _FORGET_S = 10.0
 
 
 class BeyondTheEnd:
-    """Decides whether a partition has lost records, or one of its brokers is only behind.
+    """Decides whether a partition has really lost records when a broker reports that an offset is beyond its end.
 
-    A broker that returns from a network partition lacks the newest records, and may still take itself for the leader.
-    Believing it would make a function handle the whole partition again.
+    The broker may only be behind: after a network failure, it lacks the newest records and may still act as the leader.
+    If the consumer trusted that report, a function would handle the whole partition again.
     """
 
     def __init__(self) -> None:

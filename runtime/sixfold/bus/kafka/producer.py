@@ -49,7 +49,10 @@ class DeliveryTimeouts:
         self._task: asyncio.Task[None] | None = None
 
     async def wait(self, future: asyncio.Future[Any], topic: str) -> Any:
-        """Waits for the future's result. Calls `check(topic, waited_s)` every `CHECK_S`, and raises its error."""
+        """Waits for `future`, the delivery of a record to `topic`, and returns its result.
+
+        Meanwhile, the constructor's callback `check(topic, waited_s)` runs every `CHECK_S`. Its error is raised here.
+        """
         if not future.done():
             self._waiting[future] = (topic, self._clock.monotonic())
             if self._task is None:
@@ -286,7 +289,7 @@ def _follow(producer: Any, topic: str) -> None:
 
 
 def _is_bare(record: NewRecord) -> bool:
-    """Whether the record has neither key nor value. aiokafka accepts it only in our own batches."""
+    """Whether the record has neither key nor value. aiokafka sends such a record only in a batch that we build."""
     return record.value is None and record.key is None
 
 

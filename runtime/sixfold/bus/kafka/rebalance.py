@@ -45,7 +45,7 @@ class TopicWatcher:
         self._watching: asyncio.Task[None] | None = None
 
     def add(self, names: Sequence[str], look: _Look) -> None:
-        """Calls `look` with the current versions of these topics, every `LOOK_S`."""
+        """Registers the callback `look`, which gets the id and partition count of these topics every `LOOK_S`."""
         self._readers[look] = names
         if self._watching is None:
             self._watching = asyncio.create_task(self._watch(), name="watch topics")

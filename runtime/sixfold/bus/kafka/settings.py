@@ -97,7 +97,7 @@ OPEN = Security()
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Read:
-    """All settings from the environment and the data directory."""
+    """The Kafka client settings that were read from environment variables and from the data directory."""
 
     security: Security = OPEN
     compression: str | None = None

@@ -70,10 +70,11 @@ def record_bytes_max(entries: Mapping[str, str]) -> int:
 
 
 def place(spec: TopicSpec, racks: Mapping[int, str]) -> dict[int, list[int]]:
-    """Brokers for each partition, with the leader of partition p in the zone `spec.replica_zones[p]`.
+    """Selects the brokers for the replicas of each partition. Returns their node ids by partition, leader first.
 
-    `racks` has the brokers' zones by node id. The leader is the first replica; the others go to different zones first.
-    Empty if the cluster lacks these zones, for example with a single broker; Kafka then places the replicas.
+    `racks` has the brokers' zones by node id. The leader of partition p is in the zone `spec.replica_zones[p]`. For the
+    other replicas, brokers in other zones are preferred. The result is empty if the cluster lacks these zones, for
+    example with a single broker; Kafka then places the replicas.
     """
     zones = spec.replica_zones
     by_zone: dict[str, list[int]] = {}

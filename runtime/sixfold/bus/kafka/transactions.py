@@ -248,9 +248,10 @@ class CommitCoordinator:
         check_owned: Callable[[Collection[TopicPartition]], None],
         rejoin: Callable[[], None],
     ) -> None:
-        """`check_owned` raises FencedError for partitions that were revoked.
+        """Creates the coordinator with two callbacks of its consumer.
 
-        `rejoin` requests a rebalance, after which the consumer takes over its partitions again.
+        `check_owned` raises FencedError for partitions that were revoked. `rejoin` requests a rebalance, after which
+        the consumer takes over its partitions again.
         """
         self._shared = shared
         self._group = group
@@ -303,10 +304,11 @@ class CommitCoordinator:
     async def _probe(
         self, partitions: Collection[TopicPartition], logs: Collection[TopicPartition]
     ) -> dict[TopicPartition, int]:
-        """Returns an offset that a restore must read past, for each replicated changelog partition in `logs`.
+        """Finds out how far a restore must read each changelog partition in `logs` that has several replicas.
 
-        A broker that returns from a network partition takes itself for the leader for some seconds, and reports an old
-        end. A restore up to there would lose the rows that other members have written meanwhile.
+        Returns offsets that the restore must read past. The end that a broker reports is not reliable: after a network
+        failure, a former leader reports an old end for some seconds. A restore up to there would lose the rows that
+        other members have written meanwhile.
         """
         if not logs:
             return {}
@@ -436,7 +438,10 @@ class CommitCoordinator:
         writers: Mapping[TopicPartition, Sequence[changelog.Share]],
         offsets: Mapping[TopicPartition, int],
     ) -> None:
-        """Stores the rows of each partition in its own transaction, as each may get a different owner."""
+        """Stores table rows in concurrent Kafka transactions, one for each input partition in `writers`.
+
+        The transactions are separate because a rebalance may give each partition to a different member.
+        """
         stores = [self._store([writer], [], shares, offsets) for writer, shares in writers.items()]
         for failure in await asyncio.gather(*stores, return_exceptions=True):
             if isinstance(failure, BaseException):
@@ -485,7 +490,10 @@ class CommitCoordinator:
 def _writers(
     shares: Sequence[changelog.Share], offsets: Mapping[TopicPartition, int]
 ) -> dict[TopicPartition, list[changelog.Share]]:
-    """For each partition number, selects the input partition whose producer stores the rows."""
+    """Groups the table rows in `shares` by the input partition whose transactional producer will write them.
+
+    This is the first partition in `offsets`, in sorted order, that has the same number as the changelog partition.
+    """
     first: dict[int, TopicPartition] = {}
     for partition in sorted(offsets):
         first.setdefault(partition.partition, partition)

@@ -60,7 +60,7 @@ class _Read:
 
 
 class _DivergedError(Exception):
-    """A partition ends before records that were exported."""
+    """A partition has lost records that were already exported: it now ends before the export's read position."""
 
 
 class KafkaExporter:
@@ -157,7 +157,10 @@ class KafkaExporter:
         return tuple(self._starts[TopicPartition(spec.name, number)] for number in range(spec.partitions))
 
     async def _read_in_order(self, reads: Mapping[TopicPartition, _Read]) -> bool:
-        """Runs steps 2 and 3 of the module's docstring. Returns whether the page had room for everything."""
+        """Reads the records for one page of the export: first the changelogs of state tables, then all topics.
+
+        Returns whether everything fitted into the page. The module's docstring explains this order (steps 2 and 3).
+        """
         writers = {place: _writer(place) for place in reads if place.topic.endswith(topic_config.CHANGELOG_SUFFIX)}
         table_ends = await self._offsets(offsets.written, writers)
         if not await self._fetch_to(reads, table_ends):
@@ -206,7 +209,10 @@ class KafkaExporter:
         return await self._shared.admin.call("reading committed offsets", of_all)
 
     async def _fetch_to(self, reads: Mapping[TopicPartition, _Read], ends: Mapping[TopicPartition, int]) -> bool:
-        """Reads up to `ends`. Returns False if the page is full before that."""
+        """Reads each partition up to its offset in `ends`, and adds the records to `reads`.
+
+        Returns False if the current page of the export reaches its size limit before that.
+        """
         if any(reads[place].next > end for place, end in ends.items()):
             raise _DivergedError
         clock = self._shared.clock
@@ -296,5 +302,8 @@ def _checked(records: Any, place: TopicPartition, bootstrap: str) -> Iterator[An
 
 
 def _writer(log: TopicPartition) -> tuple[str, int]:
-    """Returns the group and the partition number of a changelog. The transactions of one such pair never overlap."""
+    """Returns the consumer group and the partition number that the changelog partition `log` belongs to.
+
+    Changelogs with the same result are written by one transaction at a time.
+    """
     return log.topic.removesuffix(topic_config.CHANGELOG_SUFFIX).rpartition(".")[0], log.partition

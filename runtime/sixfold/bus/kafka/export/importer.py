@@ -61,7 +61,10 @@ class KafkaImporter:
     """Implements `changes.Importer`. Collects the pages in a file, because later ones may delete topics and records."""
 
     def __init__(self, open_bus: Callable[[], KafkaBus], journal: Path) -> None:
-        """The file `journal` lists the topics that get records, so that the next attempt can delete them."""
+        """Prepares an import into the cluster that `open_bus` connects to.
+
+        The import lists the topics that it fills in the file `journal`, so that the next attempt can delete them.
+        """
         self._open_bus = open_bus
         self._journal = journal
         self._file = tempfile.TemporaryFile(dir=journal.parent)  # noqa: SIM115 - `close` closes it
@@ -216,7 +219,10 @@ def _source(topic: str, topic_id: bytes) -> bytes:
 
 
 def _with_sources(records: Iterable[_Numbered], sources: Mapping[bytes, bytes]) -> Iterator[_Numbered]:
-    """Puts the new topic ids into a changelog's headers. With the old ids, the input offsets there would be ignored."""
+    """Yields the records of a changelog, with the old topic ids in their headers replaced by the new ones.
+
+    The headers tell how far each input topic was processed. With the old ids, these offsets would be ignored.
+    """
     for offset, entry in records:
         headers = entry[3]
         for index, (name, value) in enumerate(headers):
@@ -227,7 +233,7 @@ def _with_sources(records: Iterable[_Numbered], sources: Mapping[bytes, bytes]) 
 
 
 class _Producers:
-    """The two producers of a writer. Each is opened when it is first needed."""
+    """A plain and a transactional Kafka producer for importing partitions. Each is opened at its first use."""
 
     def __init__(self, shared: Shared, slot: int, stack: contextlib.AsyncExitStack) -> None:
         self._shared = shared
@@ -299,7 +305,10 @@ class _PartitionWriter:
         self._advance(positions[-1].offset - len(run) + 1, len(run))
 
     async def _fill(self, until: int, stamp_ms: int, *, aborts: bool) -> None:
-        """Fills the offsets below `until`. With `aborts`, the transaction's abort marker takes the last offset."""
+        """Fills a gap in the offsets, up to before `until`, with empty records in a transaction that will be aborted.
+
+        With `aborts`, the transaction is aborted now, and its abort marker takes the last offset of the gap.
+        """
         while (count := until - self._next) > 0:
             sender = await self._producers.get(transactional=True)
             async with self._step():
@@ -337,7 +346,7 @@ class _PartitionWriter:
 
 
 def _chunks(records: Iterable[_Numbered]) -> Iterator[list[list[_Numbered]]]:
-    """Groups records into chunks, and each chunk into runs without a gap."""
+    """Splits records into chunks of limited size. Each chunk has lists of records with consecutive offsets."""
     runs: list[list[_Numbered]] = []
     count = size = 0
     for record in records:

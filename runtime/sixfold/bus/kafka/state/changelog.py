@@ -80,9 +80,10 @@ def source(partition: TopicPartition, topic_id: bytes) -> TopicPartition:
 
 
 def shares(group: str, state: State, offsets: Mapping[TopicPartition, int]) -> list[Share]:
-    """Distributes the rows of a commit over the partitions of the changelogs.
+    """Splits the state rows of a commit by table and partition. Returns one `Share` for each changelog partition.
 
-    `offsets` has the input offsets by source (see `source`). Raises UsageError for an invalid table name.
+    `offsets` has the offsets of the input partitions, whose topics are named as the function `source` names them.
+    Raises UsageError for an invalid table name.
     """
     headers: dict[int, list[Header]] = {}
     for partition, offset in offsets.items():

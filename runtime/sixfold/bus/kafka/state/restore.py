@@ -48,9 +48,9 @@ class RestoreProgress:
     """Tracks and logs the progress of restoring state tables from their changelog topics."""
 
     def __init__(self, clock: clocks.Clock, group: str, *, what: str = "tables", rest: float = 0.0) -> None:
-        """`what` is used in log messages.
+        """Starts to track one restore. `what` names the restored data in log messages.
 
-        After each batch, the restore pauses `rest` times as long as storing it took.
+        `rest` slows the restore down: the pause after each batch is `rest` times the time needed to store the batch.
         """
         self.left: dict[TopicPartition, int] = {}
         """Remaining offsets, which are an upper bound of the remaining records."""
@@ -223,7 +223,7 @@ class Standby:
 
     @property
     def lag(self) -> int | None:
-        """Number of offsets not copied at the last update; None before the first one."""
+        """How many changelog offsets the standby replicas were behind at their last update; None before the first."""
         return None if self._left is None else sum(self._left.values())
 
     def follow(self, owned: Collection[int]) -> None:

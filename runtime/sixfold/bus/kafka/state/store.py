@@ -153,7 +153,7 @@ class LmdbFile:
     """The LMDB file in which one group member keeps local replicas of state tables. It is locked while it is open."""
 
     def __init__(self, path: Path, lock: FileLock, number_bytes: int, bytes_max: int) -> None:
-        """Takes ownership of `lock`. Raises lmdb.Error if the file is invalid."""
+        """Opens the LMDB file at `path`. `close` releases `lock`. Raises lmdb.Error if the file is invalid."""
         self._lock = lock
         # `meminit` prevents that reused memory is written to disk. Read-ahead stays enabled, because many rows are
         # neighbours, and after a start they are read from disk.

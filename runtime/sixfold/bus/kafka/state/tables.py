@@ -100,10 +100,11 @@ class Tables:
     def stored(
         self, shares: Sequence[changelog.Share], lasts: Sequence[int], offsets: Mapping[TopicPartition, int]
     ) -> None:
-        """Writes the rows of a committed transaction to the replicas.
+        """Writes the rows of a committed transaction to the local replicas of the tables.
 
-        `lasts` has the changelog offset of the last row of each share. `offsets` has the input offsets by source.
-        Raises BusUnavailableError if a replica cannot store them; then all must be restored.
+        Each entry of `shares` has the rows for one changelog partition, and `lasts` has the changelog offset of its
+        last row. `offsets` has the offsets of the input partitions, named as by `changelog.source`. Raises
+        BusUnavailableError if a replica cannot store the rows; then all replicas must be restored.
         """
         for share, last in zip(shares, lasts, strict=True):
             number = share.log.partition
@@ -121,9 +122,10 @@ class Tables:
             self._reflected[partition] = max(offset, self.reflected(partition))
 
     async def prepare(self, shares: Sequence[changelog.Share], offsets: Mapping[TopicPartition, int]) -> None:
-        """Creates missing changelogs, and adds partitions if the input has more.
+        """Ensures that the changelog topics can store the table rows in `shares`.
 
-        Raises RecordTooLargeError for rows that are too large for a changelog, before any is stored.
+        Creates missing topics, and adds partitions if the input topics have more. Raises RecordTooLargeError for rows
+        that are too large for a changelog, before any is stored.
         """
         needed: dict[str, int] = {}
         for share in shares:
