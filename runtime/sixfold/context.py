@@ -105,7 +105,7 @@ class Context:
 
     @property
     def log(self) -> structlog.stdlib.BoundLogger:
-        """Logger with function, record and correlation id bound."""
+        """A logger that adds the function's name, the record's position and the correlation id to each line."""
         record = self.record
         logger: structlog.stdlib.BoundLogger = structlog.get_logger().bind(
             function=self.function.name,
@@ -290,7 +290,7 @@ class Context:
         return state
 
     def continue_trace(self, traceparent: str) -> None:
-        """Makes events emitted from now on continue this trace instead of the record's."""
+        """Puts events that are emitted from now on into the trace of `traceparent`, not that of the handled record."""
         self._attributes = msgspec.structs.replace(self.attributes, traceparent=traceparent)
 
     def _record(
@@ -402,7 +402,7 @@ class BatchContext(Sequence[Context]):
 
     @property
     def log(self) -> structlog.stdlib.BoundLogger:
-        """Logger with the function and the batch size bound."""
+        """A logger that adds the function's name and the size of the batch to each line."""
         logger: structlog.stdlib.BoundLogger = structlog.get_logger().bind(
             function=self.function.name, records=len(self)
         )

@@ -169,7 +169,10 @@ def sealed_types(types: Iterable[type[Event]]) -> bool:
 
 
 def key_topics() -> tuple[str, str] | None:
-    """Topics for requests to KMS and its replies; None if no capability provides field keys."""
+    """Returns the names of the topic for key requests to KMS and of the topic for its replies.
+
+    Returns None if no installed capability provides keys for encrypted fields.
+    """
     return next((each.field_topics for each in capability.discover() if each.field_topics is not None), None)
 
 

@@ -90,7 +90,7 @@ class Process:
         return FolderObjects(self.data_dir / "artifacts")
 
     def follower(self, topic: str, apply: Callable[[Event], None]) -> TopicView:
-        """Creates a view that reads the compacted `topic` from the start and calls `apply` for each event."""
+        """Creates a reader that follows the compacted `topic` from its start, and calls `apply` for each event."""
         return TopicView(self.require_bus(), self.registry, self.clock, topic, apply)
 
     def require_bus(self) -> Bus:

@@ -178,7 +178,7 @@ def _text(document: Any) -> str:
 
 
 class _Plain(yaml.SafeDumper):
-    """A dumper without anchors and aliases, for readability."""
+    """A YAML dumper that writes repeated values in full. Anchors and aliases would be harder to read."""
 
     def ignore_aliases(self, data: Any) -> bool:
         return True

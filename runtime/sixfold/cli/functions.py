@@ -113,7 +113,10 @@ def _coloured(text: str, colours: dict[str, str]) -> str:
 
 
 class Running(msgspec.Struct, frozen=True):
-    """The part of a function's status that `sixfold functions` shows. `FunctionStatus` takes longer to import."""
+    """The status of a running function, with only the fields that `sixfold functions` shows.
+
+    It is used instead of the complete `FunctionStatus`, which takes longer to import.
+    """
 
     name: str
     status: str

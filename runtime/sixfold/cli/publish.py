@@ -365,7 +365,7 @@ class _Published:
             output.draw(self._rendered())
 
     def so_far(self) -> str:
-        """Part of an error message: which lines are stored."""
+        """Returns a text for error messages that says which input lines were already published."""
         if not self.count:
             return "nothing was published"
         return f"lines up to {self.last_line} were published ({self.count:,} events)"

@@ -319,9 +319,9 @@ run.passes_options_on = True  # type: ignore[attr-defined]
 
 
 def _claim(data_dir: Path, bus_url: str) -> None:
-    """Checks that this version of Sixfold can read `data_dir`, and records its format versions there.
+    """Checks that this version of Sixfold can read `data_dir`, and writes its format versions to `formats.json`.
 
-    Does nothing under a supervisor, or if the record is up to date. Raises FormatError.
+    Does nothing under a supervisor, or if that file is up to date. Raises FormatError.
     """
     if entrypoint.VARIABLE not in os.environ and not formats.is_current(data_dir):
         formats.require_readable(data_dir, bus_url)

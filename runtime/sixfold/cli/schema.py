@@ -88,7 +88,10 @@ async def opened(ctx: typer.Context, settings: RegistrySettings) -> AsyncIterato
 
 
 async def frame_of(ctx: typer.Context, cls: type[Event]) -> avro.SchemaIdPrefix | None:
-    """Returns the prefix with the id of `cls`'s schema in the configured schema registry; None without a registry."""
+    """Returns the schema id prefix for records of `cls`, with the id that the schema registry gave its schema.
+
+    Returns None if no registry is configured.
+    """
     process = Process(name="cli", data_dir=base.settings(ctx).data_dir, registry=base.known(ctx).events_only.registry)
     try:
         return await resolver.frame_of(process, cls)

@@ -1,4 +1,4 @@
-"""What a page of the dashboard consists of. `static/blocks.js` draws each kind.
+"""The elements of a dashboard page, called blocks: tables, texts, charts and more. `static/blocks.js` draws them.
 
 Blocks are data. They contain no markup and no URLs, so no text in them can run as code or lead to another site.
 """
@@ -26,14 +26,14 @@ _TONES: dict[str, Tone] = {
 
 
 class _Tagged(msgspec.Struct, tag_field="kind", tag=str.lower, omit_defaults=True):
-    """In JSON, `kind` is the name of the class."""
+    """Base class of page elements whose JSON has a field `kind` with their class name in lower case."""
 
 
 # Cells: the values in tables and facts. Texts and numbers are cells too.
 
 
 class Link(_Tagged):
-    """Leads to a page of a panel. The panel gets `query` as `View.query`."""
+    """A link to a page of the dashboard panel named `panel`. The panel gets `query` as `View.query`."""
 
     text: str
     panel: str
@@ -41,7 +41,7 @@ class Link(_Tagged):
 
 
 class Status(_Tagged):
-    """A state, with a colour and a symbol for its tone."""
+    """A status word such as "running". Its `tone`, such as "good" or "bad", selects a colour and a symbol."""
 
     text: str
     tone: Tone = ""
@@ -54,7 +54,7 @@ class Time(_Tagged):
 
 
 class Code(_Tagged):
-    """An id, or data, in a font of fixed width. In a table, long ones are folded."""
+    """An id or other data, shown in a fixed-width font. In a table, a long text is collapsed."""
 
     text: str
 
@@ -78,12 +78,12 @@ def link(text: str, panel: str, /, **query: str) -> Link:
 
 
 def status(word: str) -> Status:
-    """Creates a status with the usual tone of its word."""
+    """Creates a `Status` that shows `word` in the usual colour for it, such as the colour of errors for "failed"."""
     return Status("In progress" if word == "InProgress" else word, _TONES.get(word.lower(), ""))
 
 
 def time(moment: datetime.datetime | None) -> Time | None:
-    """Converts a time in the answer of an AWS API."""
+    """Converts a datetime, as AWS APIs return it, to a `Time` that a page can show. None stays None."""
     return None if moment is None else Time(round(moment.timestamp() * 1000))
 
 
@@ -101,7 +101,7 @@ def duration(seconds: float | None) -> str:
 
 
 class Tile(msgspec.Struct, omit_defaults=True):
-    """One important figure."""
+    """A box on a page that highlights one value, such as a count, with its label."""
 
     label: str
     value: Cell
@@ -109,13 +109,13 @@ class Tile(msgspec.Struct, omit_defaults=True):
 
 
 class Tiles(_Tagged):
-    """A row of important figures."""
+    """A row of boxes on a page, each of which highlights one value."""
 
     tiles: Sequence[Tile]
 
 
 class Facts(_Tagged):
-    """Values by name. Empty ones are not shown."""
+    """A list of names and their values on a page. Entries with an empty value are not shown."""
 
     title: str
     facts: dict[str, Cell]
@@ -132,7 +132,10 @@ class Table(_Tagged):
 
 
 class Text(_Tagged):
-    """Lines of text. `code` has line numbers, a `log` shows its end, and a `diff` is the output of `git diff`."""
+    """A block of text on a page.
+
+    The style "code" adds line numbers, "log" shows the end of the text, and "diff" is for the output of `git diff`.
+    """
 
     title: str
     text: str
@@ -140,14 +143,14 @@ class Text(_Tagged):
 
 
 class Note(_Tagged):
-    """A sentence that must not be overlooked."""
+    """A highlighted message on a page, such as a warning."""
 
     text: Cell
     tone: Tone = ""
 
 
 class Step(msgspec.Struct, omit_defaults=True):
-    """One step of a stage."""
+    """One step in a progress diagram (`Stages`), such as an action of a pipeline, with its status."""
 
     name: Cell
     status: Status
@@ -155,7 +158,7 @@ class Step(msgspec.Struct, omit_defaults=True):
 
 
 class Stage(msgspec.Struct, omit_defaults=True):
-    """Steps that belong together."""
+    """One column of a progress diagram: a named group of steps, with its status and its buttons."""
 
     name: str
     status: Status
@@ -164,14 +167,14 @@ class Stage(msgspec.Struct, omit_defaults=True):
 
 
 class Stages(_Tagged):
-    """Stages side by side, in their order."""
+    """A progress diagram for a pipeline or a deployment. It shows its stages side by side, in their order."""
 
     title: str
     stages: Sequence[Stage]
 
 
 class Copy(msgspec.Struct):
-    """One copy of a replicated log."""
+    """One copy of a replicated log in a `Quorum` chart: its zone, status and log sequence number (LSN)."""
 
     name: str
     zone: str
@@ -180,7 +183,10 @@ class Copy(msgspec.Struct):
 
 
 class Quorum(_Tagged):
-    """Copies in their zones as bars, with a line at the durable LSN."""
+    """A bar chart of a replicated log, with one bar for each copy, grouped by zone.
+
+    A line marks the log sequence number (LSN) up to which the log is durable.
+    """
 
     title: str
     copies: Sequence[Copy]
@@ -189,7 +195,7 @@ class Quorum(_Tagged):
 
 
 class Node(msgspec.Struct, omit_defaults=True):
-    """A node of a graph. It leads to its page."""
+    """A node in a `Graph` diagram. A click on it opens the page in `link`."""
 
     link: Link
     detail: str = ""
@@ -207,7 +213,7 @@ class Graph(_Tagged):
 
 
 class Chart(_Tagged):
-    """Values over time."""
+    """A chart of values over time, with one value for each time in `times_s`."""
 
     title: str
     times_s: Sequence[int]
@@ -218,7 +224,10 @@ Block: TypeAlias = Tiles | Facts | Table | Text | Note | Stages | Quorum | Graph
 
 
 def text(title: str, content: str | bytes, style: Literal["code", "log", "diff"]) -> Text:
-    """Creates a text of limited size: the end of a log, or the beginning of others."""
+    """Creates a `Text` block with at most `TEXT_CHARS_MAX` characters of `content`.
+
+    If the content is longer, the style "log" keeps its end, and the other styles keep its beginning.
+    """
     found = content[-TEXT_CHARS_MAX:] if style == "log" else content[:TEXT_CHARS_MAX]
     if len(found) < len(content):
         title += f" (only its {'end' if style == 'log' else 'beginning'})"
@@ -226,7 +235,7 @@ def text(title: str, content: str | bytes, style: Literal["code", "log", "diff"]
 
 
 class Page(msgspec.Struct, omit_defaults=True):
-    """What a panel shows for one query."""
+    """One page of the dashboard: its title, blocks of content, links and buttons. A panel builds it for a request."""
 
     title: str
     blocks: Sequence[Block]

@@ -67,7 +67,10 @@ def dashboard(
 
 
 def _open(link: str) -> None:
-    """Opens a private file that leads to `link`, because other users can read the arguments of a browser."""
+    """Opens `link` in the browser, through a private HTML file that redirects to it.
+
+    The link is not passed as an argument, because other users can read the arguments of a process.
+    """
     import webbrowser
 
     if not any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER")):

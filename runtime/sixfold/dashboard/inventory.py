@@ -1,4 +1,7 @@
-"""The system's functions and topics with their state. All open pages share it, so more viewers cost little more."""
+"""Caches the system's functions and topics, with their status, for the dashboard.
+
+All open pages share this cache, so more viewers cause little more work.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +68,7 @@ class Inventory:
         self._task: asyncio.Task[None] | None = None
 
     async def read(self, context: DashboardContext) -> Reading:
-        """Returns a recent reading, and starts the next one if it is due."""
+        """Returns a recent snapshot of the functions and topics. If it is due for renewal, starts to read a new one."""
         async with self._starting:
             now_s = self._process.clock.monotonic()
             if self._reading is None or now_s - self._read_s > max(_READING_S_MAX, 2 * self._age_s_max()):
@@ -113,7 +116,7 @@ class Inventory:
         return found
 
     async def close(self) -> None:
-        """Cancels a reading that is in progress."""
+        """Cancels the background task that reads a new snapshot, if one is running."""
         if (task := self._task) is not None:
             task.cancel()
             await asyncio.wait([task])
@@ -127,6 +130,6 @@ def _reported(report: FunctionReport, status: FunctionStatus) -> Entry:
 
 
 async def of(view: View) -> tuple[Inventory, Reading]:
-    """Returns the gateway's inventory with a recent reading."""
+    """Returns the gateway's `Inventory`, and a recent snapshot of the system's functions and topics."""
     inventory = await view.process.resources.get(Inventory)
     return inventory, await inventory.read(view.context)

@@ -1,7 +1,7 @@
-"""`Panel`: a section of the dashboard. `View`: what a panel may read and do for the person who looks at it.
+"""`Panel` is a section of the dashboard. `View` lets a panel read data and act for the signed-in user.
 
-A panel calls the gateway's own APIs as this person. So the same policies and protections decide, and the same calls
-are in the audit trail.
+A panel calls the gateway's own APIs as this user. So the same policies and protections apply as for any other client,
+and the calls appear in the audit trail.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Panel:
 
 
 class View:
-    """One request for a page."""
+    """One request for a dashboard page. A panel uses it to call APIs as the signed-in user, and to create buttons."""
 
     def __init__(self, context: DashboardContext, request: Request, query: Mapping[str, str]) -> None:
         self.context = context
@@ -63,14 +63,15 @@ class View:
 
     @property
     def is_operator(self) -> bool:
-        """Whether the caller has the bootstrap credential, or a session that was made with it."""
+        """Whether the caller is the operator: signed in with the bootstrap credential, or a session made from it."""
         return bool(self.principal.kind == "operator")
 
     def action(self, label: str, run: Run, *, about: str, confirm: str = "", ask: str = "", tone: Tone = "") -> Action:
-        """Returns a button. `confirm` is the question of a confirmation dialog; `ask` labels a text field in it.
+        """Returns a button with the text `label`. A click on it calls `run`.
 
-        `about` names exactly what the person sees and decides on, such as a commit. After a click, the page is built
-        again, and the action runs only if it is still offered with the same `label` and `about`.
+        `confirm` is the question of a confirmation dialog, and `ask` labels a text field in that dialog. `about`
+        identifies exactly what the user sees and decides on, such as a commit. After a click, the page is built again.
+        `run` is called only if the new page still has a button with the same `label` and `about`.
         """
         action_id = hashlib.sha256(f"{label}\0{about}".encode()).hexdigest()[:24]
         self.offered[action_id] = run
@@ -117,7 +118,10 @@ class View:
     async def may(
         self, action: str, resource: str = "*", tags: Tags = (), context: Mapping[str, tuple[str, ...]] | None = None
     ) -> bool:
-        """Returns whether `require` would pass. Use it to choose what to show; the API checks each call again."""
+        """Returns whether the caller's policies allow `action` on a resource with `tags`.
+
+        Use it to choose what to show. The API checks each call again.
+        """
         question = repr((action, resource, tags, context))
         if question not in self._verdicts:
             try:
@@ -131,7 +135,7 @@ class View:
         return self.is_operator or (panel.permission is not None and await self.may(panel.permission, panel.resource))
 
     def described(self, name: str, operation: str, region: str = account.REGION, /, **given: Any) -> Call:
-        """Returns the `Call` for an operation of the service `name`, with this caller as its principal."""
+        """Builds a `Call` of `operation` of the AWS service `name`, as the signed-in user. Does not execute it."""
         client, by_tls = self._request.client, endpoint.is_by_tls(self._request.scope)
         address = client.host if client else ""
         return Call(str(uuid.uuid4()), name, operation, given, self.principal, address, "dashboard", region, by_tls)

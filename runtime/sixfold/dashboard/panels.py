@@ -1,6 +1,6 @@
 """The framework's own panels: overview, functions, topics, dead letters and processes.
 
-As at the command line and at `/functions`, only the operator sees events, tables and logs.
+Only the operator may see events, tables and logs. The command line and the route `/functions` have the same rule.
 """
 
 from __future__ import annotations
@@ -55,12 +55,15 @@ def _count(letters: int) -> str:
 
 
 def overview(others: Sequence[Panel]) -> Panel:
-    """Returns the first page, with the notices of `others`."""
+    """Returns the panel for the dashboard's first page. It lists what needs attention in the panels `others`."""
     return Panel(name=OVERVIEW, title="Overview", group="", show=functools.partial(_overview, others))
 
 
 async def _notices(view: View, panel: Panel) -> Sequence[Sequence[Cell]]:
-    """Returns the notices of a panel. An error becomes a notice, so it does not hide those of other panels."""
+    """Returns the rows that `panel` adds to the overview's table "Needs attention".
+
+    An error is returned as such a row, so that it does not hide the rows of other panels.
+    """
     try:
         async with asyncio.timeout(_NOTICES_S):
             return (await panel.notices(view))[:NOTICES_MAX] if panel.notices and await view.is_offered(panel) else []
@@ -77,7 +80,11 @@ def _reason(error: Exception) -> str:
 
 
 async def _overview(others: Sequence[Panel], view: View) -> Page:
-    """Builds the overview. It never fails, because it brings the menu, and some pages work without the bus."""
+    """Builds the overview page. Errors are shown on the page, not raised.
+
+    The browser gets the menu with this page. Users need the menu even if the bus is down, because some pages still
+    work.
+    """
 
     async def system() -> list[Block]:
         try:
@@ -286,7 +293,7 @@ async def _dead_letters(view: View) -> Page:
 
 
 def _handling(view: View, function: AnyFunction, numbers: Sequence[int], suffix: str = "") -> list[blocks.Action]:
-    """Returns the buttons for dead letters. They act only on the dead letters with these `numbers`."""
+    """Returns the buttons "Redrive" and "Discard" for the dead letters of `function` that have these `numbers`."""
 
     async def redrive(_text: str) -> str:
         async with (await view.process.resources.get(inventory.Inventory)).dead_letters.opened(function) as letters:

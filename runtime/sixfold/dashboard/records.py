@@ -88,20 +88,20 @@ async def described(process: Process, record: Record) -> dict[str, Any]:
 
 
 def code(value: object) -> Code:
-    """Returns a value as JSON of limited length."""
+    """Formats `value` as JSON for a page of the dashboard. Truncates it after `VALUE_CHARS_MAX` characters."""
     text = msgspec.json.format(msgspec.json.encode(value, enc_hook=repr), indent=0).decode()
     return Code(text if len(text) <= VALUE_CHARS_MAX else f"{text[:VALUE_CHARS_MAX]}…")
 
 
 def data_of(event: Mapping[str, Any]) -> Code:
-    """Returns the value of an event from `described`."""
+    """Formats the data of a CloudEvent for a page. Without data, shows the decoding error or "tombstone"."""
     if "data" in event:
         return code(event["data"])
     return Code(f"cannot decode: {event['decodeerror']}" if "decodeerror" in event else "tombstone")
 
 
 def row_of(value: bytes) -> Code:
-    """Returns the value of a table's row."""
+    """Formats the MessagePack value of a table row as JSON for a page, or as hex digits if that fails."""
     try:
         return code(msgspec.msgpack.decode(value))
     except (msgspec.DecodeError, TypeError, RecursionError):  # JSON has fewer types of keys than MessagePack
@@ -109,7 +109,7 @@ def row_of(value: bytes) -> Code:
 
 
 async def events_table(process: Process, partitions: Sequence[TopicPartition]) -> Table:
-    """Returns the newest events of `partitions`."""
+    """Returns a dashboard table with the newest events in `partitions`."""
     rows = []
     for record in await newest(process, partitions):
         event = await described(process, record)
@@ -119,14 +119,20 @@ async def events_table(process: Process, partitions: Sequence[TopicPartition]) -
 
 
 class RateHistory:
-    """Computes past rates from the offsets at past times. So the rates need not be stored."""
+    """Computes how many records per second arrived in the past, for the dashboard's charts.
+
+    It asks the bus for the offsets at past times, so no rates need to be stored.
+    """
 
     def __init__(self, process: Process) -> None:
         self._process = process
         self._offsets: dict[tuple[TopicPartition, int], int] = {}
 
     async def chart(self, partitions: Sequence[TopicPartition]) -> Chart:
-        """Returns the records per second that arrived in `partitions`. The last value is that of the current step."""
+        """Returns a chart of the records per second that arrived in `partitions`.
+
+        Each value covers `CHART_STEP_S` seconds. The last one covers the current interval, which is not complete.
+        """
         bus, now_s = self._process.require_bus(), self._process.clock.now()
         last_s = int(now_s - 1) // CHART_STEP_S * CHART_STEP_S  # records of the last second may be on their way
         times_s = range(last_s - CHART_POINTS * CHART_STEP_S, last_s + 1, CHART_STEP_S)
@@ -144,7 +150,7 @@ class RateHistory:
 
 
 class DeadLetterStore:
-    """Opens the dead letters of functions, and remembers how many wait."""
+    """Gives the dashboard access to the dead letters of functions, and caches how many are unhandled."""
 
     def __init__(self, process: Process) -> None:
         self._process = process
@@ -154,7 +160,7 @@ class DeadLetterStore:
 
     @contextlib.asynccontextmanager
     async def opened(self, function: AnyFunction) -> AsyncIterator[dead_letters.DeadLetters]:
-        """Opens the dead letters for one caller at a time, so that two clicks do not send one twice."""
+        """Opens the dead letters of `function` under a lock, so that two clicks cannot redrive a dead letter twice."""
         bus, clock = self._process.require_bus(), self._process.clock
         self._counts.pop(function.dead_letter_topic, None)
         async with self._lock.held(clock), dead_letters.DeadLetters(bus, function, clock=clock) as letters:
@@ -171,7 +177,10 @@ class DeadLetterStore:
         return found
 
     async def count(self, function: AnyFunction, size: int) -> int:
-        """Returns the number of dead letters that `waiting` would return. `size` is their topic's number of records."""
+        """Returns the number of unhandled dead letters of `function`, at most `LETTERS_MAX`. The result is cached.
+
+        `size` is the number of records in the function's dead-letter topic.
+        """
         topic, now_s = function.dead_letter_topic, self._process.clock.monotonic()
         known = self._counts.get(topic)
         if size and (known is None or known[0] != size or now_s - known[1] > _COUNT_AGE_S):

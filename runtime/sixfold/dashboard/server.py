@@ -181,7 +181,10 @@ class Dashboard:
     # Pages.
 
     async def _build(self, request: Request, name: str) -> tuple[View, Page]:
-        """Authenticates the request again, and builds its page. So a stream ends when its session is no longer valid."""
+        """Authenticates the request, and builds the page of the panel `name`.
+
+        Each update of a live page authenticates again. So the updates end when the session is no longer valid.
+        """
         await self._authenticate(request, "session")
         view, panel = View(self._context, request, request.query_params), self._panels.get(name)
         if panel is None:
@@ -214,9 +217,10 @@ class Dashboard:
         return StreamingResponse(events(), media_type="text/event-stream", headers={"X-Accel-Buffering": "no"})
 
     async def _changes(self, request: Request, name: str, page: Page) -> AsyncIterator[bytes]:
-        """Yields `page`, then each later version in which unchanged blocks are null.
+        """Yields `page` as a server-sent event, and another event whenever the page has changed.
 
-        It ends at an error. The browser then asks again, and gets the error as its answer.
+        Unchanged blocks are sent as null. An error ends the stream. The browser then repeats its request, and gets the
+        error as the response.
         """
         sent: list[bytes] = []
         sent_head = b""
@@ -261,7 +265,10 @@ def _who(view: View) -> str:
 
 
 def _caller(principal: Principal) -> str:
-    """Returns the name under which limits are counted. It leaves out names that callers can choose."""
+    """Returns the key under which a caller's usage is counted for the dashboard's limits.
+
+    Names that callers can choose, such as session names, are left out. So a new name does not avoid a limit.
+    """
     return f"{principal.kind} {principal.name.partition('/')[0] if principal.kind in ('role', 'user') else ''}"
 
 
@@ -272,7 +279,7 @@ def _prefix(principal: Principal, purpose: tokens.Purpose) -> str:
 
 @contextlib.contextmanager
 def _translated() -> Iterator[None]:
-    """Raises the expected errors of panels as Problem."""
+    """A context manager that converts AwsError, SixfoldError and TimeoutError to an HTTP error (`Problem`)."""
     try:
         yield
     except AwsError as error:

@@ -1,7 +1,9 @@
-"""Tickets and sessions of the dashboard. Free of I/O.
+"""Signs and parses the dashboard's two kinds of tokens: tickets and session tokens. Free of I/O.
 
-Both name an access key, and are signed with its secret. So the secret is never sent, a gateway stores no sessions,
-and they end with the key. A ticket is in a link: it is valid for a short time, and is exchanged once for a session.
+A ticket is part of a sign-in link. It is valid for a short time, and is exchanged once for a session token.
+
+Each token names an access key and is signed with that key's secret. So the secret is never sent, and a gateway stores
+no sessions. A token stops working when its access key does.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ class Claims(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def sign(claims: Claims, secret: str) -> str:
-    """Returns the token of `claims`."""
+    """Returns a token that contains `claims` and is signed with `secret`."""
     content = base64.urlsafe_b64encode(msgspec.json.encode(claims)).decode()
     return f"{content}.{_signature(content, secret)}"
 

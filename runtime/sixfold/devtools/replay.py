@@ -1,13 +1,12 @@
-"""Runs a function on a capture, without a bus, and compares the results with expected ones.
+"""Runs a function on a file from `sixfold record`, without a bus, and compares the results with expected ones.
 
 Records are handled sorted by time, and in order within each partition. A batch function gets `Batch.size` records of
 one partition. `ctx.clock` shows the record's time, and a sleep advances it. Ids are derived from the records' original
-positions. Timers fire before the first record with a later time, or at the end of the capture. Nothing is retried.
+positions. Timers fire before the first record with a later time, or at the end of the recording. Nothing is retried.
 
-The initial table rows depend on which records the captured rows reflect. If they reflect only earlier records, they are
-the initial rows. If they reflect exactly the captured records from the start of the log, the replay starts without
-rows, and the captured rows are the expected result. If they reflect some of the captured records, the replay starts
-with them and notes that the results may differ.
+A recording also has table rows. If they were saved before its records were handled, the replay starts with these rows.
+If they are the result of exactly its records, from the start of the log, the replay starts with empty tables and must
+produce these rows. Otherwise, the replay starts with these rows and notes that the results may differ.
 """
 
 from __future__ import annotations

@@ -1,13 +1,15 @@
 """Runs a new version of a function on live traffic without side effects, and compares the outputs.
 
-The shadow starts at the committed offsets of the running function, with its rows of that moment. It updates these rows
-in memory. It handles each record once, and publishes, stores and commits nothing. The outputs of the running version
-are read from its output topics: events with source `/functions/NAME` that were caused by the record's event. A record
-is compared after the running version has committed it. If the results differ, the shadow waits for `GRACE_S` before it
-reports this.
+The new version is called the shadow. It starts at the committed offsets of the running version, with a copy of the
+table rows of that moment. It updates this copy in memory. It handles each record once, and publishes, stores and
+commits nothing.
 
-Limits: if the running version retries a record through its retry topic, the record counts as handled at that moment, so
-later outputs may be reported as missing. Timers that have not fired on either side are not compared.
+The outputs of the running version are read from its output topics. They are the events with source `/functions/NAME`
+that the record's event caused. A record is compared after the running version has committed it. If the results differ,
+the shadow waits for `GRACE_S` before it reports this.
+
+Limits: a record counts as handled as soon as the running version sends it to its retry topic. So the outputs of a later
+attempt may be reported as missing. Timers that have not fired on either side are not compared.
 """
 
 from __future__ import annotations

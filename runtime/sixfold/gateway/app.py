@@ -102,7 +102,7 @@ def build(
 
 
 def mount(routes: Sequence[Route]) -> list[StarletteRoute]:
-    """Converts routes to Starlette's, each with its own access rules."""
+    """Converts Sixfold's routes to Starlette routes. Each gets a middleware that enforces its access rules."""
     return [
         StarletteRoute(
             route.path,

@@ -41,7 +41,10 @@ class HostNames:
     """The names in the Host header that the gateway accepts."""
 
     def __init__(self, environment: Mapping[str, str], url: str) -> None:
-        """`url` is the address for local clients."""
+        """Accepts loopback names, this machine's name, the host in `url`, and the names that `environment` adds.
+
+        `url` is the gateway's address for local clients.
+        """
         added = [each.strip() for each in environment.get(NAMES_VARIABLE, "").split(",")]
         own = ("localhost", "127.0.0.1", "::1", socket.gethostname(), urlsplit(url).hostname or "", *added)
         self._names = frozenset(each.lower() for each in own if each)

@@ -167,7 +167,7 @@ class Reports:
     def fold(self, report: ProcessMetricsReported, now_s: float, now_ms: int) -> None:
         """Stores `report` as the newest one of its process. `now_s` is monotonic time, `now_ms` is Unix time.
 
-        The first report of a process may have waited in the topic. So its own timestamp counts as its arrival.
+        The first report that is read from a process may be old. So its arrival time is taken from its own timestamp.
         """
         known = self.newest.get(report.process)
         if known is not None and known.started_at_ms == report.started_at_ms:
@@ -446,7 +446,7 @@ class FunctionMonitor:
         return lags, backlogs
 
     async def _sources(self, opened: Bus) -> list[tuple[str, tuple[str, ...], str]]:
-        """Name, topics and start of every function that is installed or running."""
+        """Returns (name, consumed topics, start position) for each function that is installed or running."""
         topics: set[str] | None = None
         found: dict[str, tuple[tuple[str, ...], str]] = {}
         for report in self.reports.living(self._process.clock.monotonic()):

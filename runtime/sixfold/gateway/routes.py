@@ -61,7 +61,7 @@ class Route:
 
 @dataclass(frozen=True)
 class Gateway:
-    """The context that is passed to a capability's `routes` function."""
+    """What a capability gets when it adds its routes to the gateway: the process, the URL, and lists for its hooks."""
 
     process: Process
     """Context of the gateway's process: bus, data directory, clock, registry, shared resources."""

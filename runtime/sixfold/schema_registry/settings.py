@@ -49,7 +49,7 @@ class Strategy(enum.Enum):
 
 
 class Identifier(enum.Enum):
-    """How a record contains its schema id."""
+    """Where a record stores the id of its schema: before its value, or in a header."""
 
     PREFIX = "prefix"
     """A zero byte and the registry's 4-byte id before the value."""

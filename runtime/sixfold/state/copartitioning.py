@@ -78,9 +78,9 @@ class Copartitioning:
         return checking
 
     async def admit(self, record: Record, rows: State) -> None:
-        """Raises CopartitioningError if the handler of `record` set a named timer in the wrong partition for its key.
+        """If the handler of `record` set a named timer, checks that the record is in the partition of its key.
 
-        `rows` are the state rows that the handler wrote, including its timers.
+        `rows` are the state rows that the handler wrote, including its timers. Raises CopartitioningError.
         """
         named = timers.NAMED.encode()
         if not any(key.startswith(named) for (table, _), keys in rows.items() if table == timers.TABLE for key in keys):
@@ -92,7 +92,10 @@ class Copartitioning:
         self._check(record)
 
     async def explain(self) -> None:
-        """Raises CopartitioningError if a record is in the wrong partition because its topic was extended."""
+        """Checks whether a record was in the wrong partition because the number of its topic's partitions has changed.
+
+        Call it after a CopartitioningError. If the number has changed, raises a new one that names this cause.
+        """
         record = self._misplaced
         with contextlib.suppress(BusError):
             if record is not None and record.topic in (known := await self._bus.topics()):

@@ -1,4 +1,4 @@
-"""Records in progress, in a memory-mapped file that survives the process.
+"""A memory-mapped file that lists the records that handlers are working on. It survives a crash of the process.
 
 If a process is killed, or replaced because a handler does not return, it cannot count the failed attempt itself. The
 next process with the same name reads here which records were being handled.

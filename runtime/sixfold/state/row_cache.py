@@ -60,7 +60,7 @@ class Tables:
 
     @property
     def get_row_nowait(self) -> StateNow | None:
-        """Like `get_row`, but without waiting; None if the bus does not support this."""
+        """A function like `get_row` that returns the row without waiting; None if the bus cannot read that way."""
         return None if self._stored is None else self._row
 
     def _row(self, table: str, partition: int, key: bytes) -> bytes | None:
@@ -149,7 +149,7 @@ class Tables:
         return taken
 
     def settled(self) -> None:
-        """Notes that the writes of the oldest outstanding `take` are committed, and moves them into the cache."""
+        """Marks the oldest uncommitted set of writes that `take` returned as committed, and moves it into the cache."""
         for place, rows in self._taken.popleft().items():
             kept = self._kept.get(place)
             if kept is None:

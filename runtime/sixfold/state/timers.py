@@ -56,7 +56,10 @@ def of(record: NewRecord, *, due_ms: int) -> Timer:
 
 
 def state(partition: int, timers: Mapping[str, Timer | None]) -> State:
-    """Rows that set these timers. A timer replaces the one with the same name; None deletes it."""
+    """Encodes `timers`, given by name, as writes to the table of timers in `partition`.
+
+    A timer replaces the stored one with the same name. None deletes the stored one.
+    """
     rows = {name.encode(): None if timer is None else msgspec.msgpack.encode(timer) for name, timer in timers.items()}
     return {(TABLE, partition): rows}
 

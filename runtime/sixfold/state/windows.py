@@ -278,7 +278,7 @@ class Window:
         return closed, None
 
     async def _forget(self, key: str, last: int) -> None:
-        """Removes the session whose last event was at `last` from the key's list."""
+        """Removes the session window that has its last event at `last` from the stored sessions of `key`."""
         index = f"sessions/{key}"
         left = [each for each in await self._rows.get(index, []) if each[1] != last]
         if left:

@@ -82,7 +82,7 @@ TABLE: dict[tuple[State, Event], tuple[State, Action]] = {
 
 
 def step(state: State, happening: Event) -> tuple[State, Action]:
-    """The next state and the action for an event."""
+    """Returns the next state of a supervised process after the event `happening`, and the action to take."""
     return TABLE.get((state, happening), (state, Action.NOTHING))
 
 

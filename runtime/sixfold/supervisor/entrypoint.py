@@ -1,6 +1,6 @@
-"""Main function of a process of the system: log, bus, lock, signals, connection to the supervisor.
+"""Starts up and shuts down a process of the system: its log, bus, lock, signals, and connection to the supervisor.
 
-A lock on the process's name prevents two processes from writing the files of the same storage node. Signals set
+Each process locks its name. So two processes never write the files of the same storage node. Signals set
 `Process.stopping`. At the end, everything is closed.
 """
 
@@ -354,9 +354,9 @@ def _supervisor_lost(process: Process) -> None:
 
 @contextlib.contextmanager
 def _marker(path: Path) -> Iterator[Callable[[], None]]:
-    """Yields a function that creates the file `path`. The file is deleted before and after.
+    """Yields a function that creates the empty marker file `path`. Deletes the file on entry and on exit.
 
-    If it cannot be created, the process continues without it.
+    If the file cannot be created, the process continues without it.
     """
 
     def make() -> None:

@@ -1,8 +1,8 @@
-"""Finds out whether this version can read a data folder. Only `record` writes anything.
+"""Finds out whether this version of Sixfold can read a data folder. Only the function `record` writes anything.
 
-There are two sources. `formats.json` names the formats of the version that last started in the folder. It also covers
-data without a version number, and formats that this version has never heard of. Probes read the version numbers in the
-data itself, so they also find data that was copied into the folder.
+There are two sources. The first is `formats.json`, which names the formats of the version that last started in the
+folder. It also covers data without a version number, and formats that this version does not know. The second is the
+version numbers in the data itself. They also reveal data that was copied into the folder.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ def _stamp(before: Stamp | None) -> Stamp:
 
 @functools.cache
 def _frozen() -> dict[int, str]:
-    """The event types of all frozen schemas, by the id of the schema."""
+    """Maps the fingerprint of each Avro schema that is installed with Sixfold to the name of its event type."""
     paths = capability.SCHEMAS.glob("*/v*.avsc")
     return {avro.fingerprint(json.loads(path.read_bytes())): path.parent.name for path in paths}
 

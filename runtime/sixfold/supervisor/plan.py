@@ -55,9 +55,10 @@ class Settings:
 
 
 def outside_home(settings: Settings, capabilities: Iterable[Capability]) -> Settings:
-    """Returns `settings` reduced to what can run in any zone. Raises UsageError if `settings.only` names more.
+    """Returns `settings` for a zone other than the home zone, which has the data that exists on one disk only.
 
-    Capabilities and processes that need the disk of the home zone are left out.
+    Capabilities and processes that need this disk are left out. Raises UsageError if `settings.only` names such a
+    capability.
     """
     shared = {each.name: each for each in capabilities if each.in_every_zone}
     if wrong := [name for name in settings.only if name not in shared]:

@@ -186,7 +186,10 @@ class Supervisor:
             yield opened
 
     async def _former_processes_end(self) -> None:
-        """Waits for the children of a killed supervisor, which notice its death and end."""
+        """Waits until the processes of the previous supervisor have ended.
+
+        If that supervisor was killed, its processes may still run. They notice its death and end by themselves.
+        """
         former = system_file.read(self._settings.data_dir)
         for name in former.processes if former else ():
             async with entrypoint.locked(self._settings.data_dir, name, self._clock, wait_s=entrypoint.LOCK_WAIT_S):

@@ -202,7 +202,7 @@ NAMES: tuple[str, ...] = tuple(metric.name for metric in METRICS)
 
 
 def of_reports(reports: Iterable[ProcessMetricsReported]) -> list[Sample]:
-    """Samples from the reports of processes, except those that were shut down normally."""
+    """Converts the metrics reports of processes to Prometheus samples. Skips processes that were shut down normally."""
     samples: list[Sample] = []
     for report in reports:
         if not report.stopped:

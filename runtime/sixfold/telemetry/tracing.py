@@ -74,7 +74,7 @@ _TRACEPARENT = re.compile(r"^[0-9a-f]{2}-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]
 
 
 def current() -> Tracing | None:
-    """Tracing with the tracer provider of this process; None if there is none."""
+    """Returns a `Tracing` that uses this process's OpenTelemetry tracer provider; None if no provider is set."""
     module = sys.modules.get("opentelemetry.trace")
     if module is None:
         return None
@@ -284,7 +284,7 @@ def traceparent_of(context: SpanContext) -> str:
 
 
 def system_of(bus_url: str) -> str:
-    """The messaging system in spans: `kafka` or `sixfold`."""
+    """Returns the name of the messaging system for the attributes of spans: `kafka`, or else `sixfold`."""
     return "kafka" if bus_url.startswith("kafka:") else "sixfold"
 
 

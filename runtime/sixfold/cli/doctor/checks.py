@@ -206,7 +206,7 @@ class _System:
                 yield Problem.of(error)
 
     async def connection(self) -> AsyncIterator[Problem]:
-        """Finds a Kafka that cannot be reached or refuses us, and an embedded log that cannot be opened."""
+        """Reports a problem if Kafka is unreachable or denies access, or if the embedded log cannot be opened."""
         url, data_dir = self._settings.bus_url, self._settings.data_dir
         try:
             if url.startswith("embedded:") and not bus.log_has_owner(data_dir):
@@ -284,7 +284,10 @@ def _has_gateway(status: control.SystemStatus) -> bool:
 
 
 async def _halted(opened: bus.Bus) -> dict[str, str]:
-    """Returns the functions whose last report says that they halted, by name. Usually their process has ended too."""
+    """Returns the reason for each function that has halted according to its last metrics report, by function name.
+
+    A function halts when its code contradicts its declaration. Usually its process has ended too.
+    """
     clock, reports = clocks.SystemClock(), dict[str, ProcessMetricsReported]()
 
     def add(event: Event) -> None:

@@ -58,7 +58,10 @@ class Codec(Protocol):
     """Error code for unknown operations."""
 
     def asked(self, headers: Mapping[str, str], body: bytes) -> Asked | None:
-        """Parses the operation; None for requests in another format. Raises AwsError for invalid ones."""
+        """Reads which service and operation a request names. Raises AwsError if the request is invalid.
+
+        Returns None if the request uses another protocol.
+        """
         ...
 
     def parameters(self, operation: OperationModel, content: Any) -> dict[str, Any]:
@@ -217,7 +220,7 @@ class Aws:
         return _response(await self.answered(came, lambda: _body(request, bytes_max)))
 
     async def reject_get(self, _request: Request) -> Response:
-        """Answers `GET /`, with which S3 clients list buckets, with an error in their format."""
+        """Answers `GET /` with an error in S3's format, because S3 clients send this request to list buckets."""
         names = ", ".join(sorted(each.upper() for each in self._services))
         fault = f"<Code>NotImplemented</Code><Message>this endpoint serves {names}, by POST</Message>"
         return Response(f"<Error>{fault}</Error>", 501, media_type="text/xml")

@@ -211,9 +211,10 @@ class _Branch:
         at.value = value
 
     def numbered(self) -> list[_Branch]:
-        """The members of a list, sorted by number. Raises AwsError for a name that is not a number.
+        """Returns the items of a list parameter, such as `Tags.member.1` and `Tags.member.2`, sorted by their numbers.
 
-        Numbers may be missing, because structures without members have no field.
+        Raises AwsError for a name that is not a number. The numbers may have gaps, because an empty structure has no
+        form field.
         """
         if not all(name.isascii() and name.isdecimal() and len(name) <= NUMBER_DIGITS_MAX for name in self.branches):
             raise AwsError("MalformedInput", "The members of a list must be numbered 1, 2, 3 and so on")

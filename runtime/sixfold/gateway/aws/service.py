@@ -72,7 +72,7 @@ def _undocumented(members: list[tuple[str, Any]]) -> dict[str, Any]:
 
 @functools.cache
 def service(name: str) -> ServiceModel:
-    """The model of a service by its botocore name (`kms`, `sts`)."""
+    """Loads botocore's description of the API of the AWS service `name`, such as `kms` or `sts`."""
     return ServiceModel(Loader(file_loader=_ModelFiles()).load_service_model(name, "service-2"), name)
 
 
@@ -90,7 +90,10 @@ def check_scope(model: ServiceModel, signed_for: str, code: str = "InvalidSignat
 
 
 class Address(NamedTuple):
-    """How requests identify a service: JSON's target prefix, or the query protocol's version."""
+    """The value by which a request names an AWS service, together with the protocol.
+
+    In the JSON protocol, it is the prefix of the header X-Amz-Target. In the query protocol, it is the API version.
+    """
 
     protocol: str
     version: str
@@ -168,7 +171,7 @@ class Service(NamedTuple):
 
 
 class UnknownOperation(NamedTuple):
-    """A call without a matching operation."""
+    """Describes an AWS API call that names no operation of the gateway: its request id, operation name and caller."""
 
     request_id: str
     operation: str

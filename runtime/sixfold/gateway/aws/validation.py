@@ -55,7 +55,10 @@ def refuse(found: Iterable[Violation], code: str = "ValidationException") -> Non
 
 
 def violation(shape: Shape, value: Any, name: str) -> str:
-    """The first violation of `shape` by the value of the member `name`; empty if there is none."""
+    """Returns the error message for the first constraint of `shape` that `value` violates; empty if it is valid.
+
+    `name` is the name of the parameter in the message.
+    """
     fits = _fits(shape)
     return "" if fits is None or fits(value) else str(next(_value(shape, value, name), ""))
 
