@@ -42,8 +42,8 @@ class RepositoryMaintenance:
     ) -> bool:
         """Publishes the events of a push. Returns False if that failed; `run` then publishes them later.
 
-        `run` also publishes them if this call is cancelled. Each attempt calls `durable` as soon as the events are in
-        the log.
+        `run` also publishes them if this call is cancelled. Each attempt calls the callback `durable` as soon as the
+        events are stored in their topic.
         """
         attempts = self._repositories.settings.publish_attempts_max
         try:
@@ -136,7 +136,7 @@ class RepositoryMaintenance:
 
 
 def open_maintenance(process: Process) -> RepositoryMaintenance:
-    """Opens the maintenance as a resource. A gateway replaces this with its own running instance."""
+    """Creates the RepositoryMaintenance of a process, without starting it. A gateway uses its own running one."""
     repositories = client.open_repositories(process)
     publication = PushEventPublisher(repositories, process.require_bus(), process.clock)
     return RepositoryMaintenance(repositories, publication, process.clock)

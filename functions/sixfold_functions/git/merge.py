@@ -31,12 +31,12 @@ class Conflict(NamedTuple):
 
     @property
     def sides(self) -> dict[str, Entry | None]:
-        """The entries by the name of their side."""
+        """The tree entries at this path, under the keys `base`, `destination` and `source`."""
         return {"base": self.base, "destination": self.destination, "source": self.source}
 
 
 class MergeHunk(NamedTuple):
-    """Lines of the base that one side or both changed."""
+    """A part of a text file that the source, the destination or both have changed since the merge base."""
 
     is_conflict: bool
     sides: dict[str, tuple[range, bytes]]
@@ -60,7 +60,10 @@ class Merge:
     """The merge of `source` into `destination`. `conflicts` has the unresolved conflicts, by path."""
 
     def __init__(self, objects: ObjectDatabase, destination: Commit, source: Commit, *, by_line: bool) -> None:
-        """Without `by_line`, a file that both sides changed is a conflict even if they changed different lines."""
+        """Merges `source` into `destination`.
+
+        Without `by_line`, a file that both sides changed is a conflict even if they changed different lines.
+        """
         self._objects = objects
         self._by_line = by_line
         self.destination = destination
@@ -79,7 +82,7 @@ class Merge:
 
     @property
     def is_clean(self) -> bool:
-        """Whether `tree` is a complete result."""
+        """Whether the merge succeeded: no conflict is left, and `tree` has the complete result."""
         return self._is_resolvable and not self.conflicts
 
     def _merged(self) -> str:
@@ -119,7 +122,10 @@ class Merge:
         return Conflict(path, *(each and self._objects.entry(each.tree, path) for each in commits))
 
     def settle(self, path: str, entry: Entry | None, *, keep_folder: bool = False) -> None:
-        """Makes `entry` the result at a path; None deletes it. Raises PathConflictError."""
+        """Puts `entry` at `path` in the merged tree, which resolves a conflict there. Raises PathConflictError.
+
+        If `entry` is None, the path is deleted.
+        """
         was_conflict = self.conflicts.pop(path, None) is not None
         if entry is None:
             self.tree.delete(path, keep_folder=keep_folder)
@@ -147,7 +153,11 @@ class Merge:
             self.settle(path, entry)
 
     def texts(self, conflict: Conflict) -> dict[str, bytes] | None:
-        """Returns the contents by side, or None unless source and destination are text files. Raises TooLargeError."""
+        """Returns the content of a conflicting file in the base, the destination and the source.
+
+        Returns None if a version is binary, or if the source or the destination has no file there. Raises
+        TooLargeError.
+        """
         found = {}
         for side, entry in conflict.sides.items():
             is_file = entry is not None and entry.mode in (FILE, EXECUTABLE)
@@ -185,7 +195,10 @@ def has_mode_conflict(conflict: Conflict) -> bool:
 
 
 def _overlapping(changes: Sequence[tuple[str, diff.Hunk]]) -> Iterator[dict[str, range]]:
-    """Joins the changes of both sides that overlap or touch in the base, as git does. Yields their lines by side."""
+    """Groups the changes of source and destination that affect the same or adjacent lines, as git does.
+
+    For each group, yields its range of lines in the base, the destination and the source.
+    """
     groups: list[list[tuple[str, diff.Hunk]]] = []
     stops: list[int] = []
     for change in sorted(changes, key=lambda each: each[1].before.start):

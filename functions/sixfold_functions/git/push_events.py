@@ -32,7 +32,7 @@ log = structlog.get_logger()
 
 
 class Deletion(msgspec.Struct, frozen=True):
-    """Records who is about to delete a ref. The reflog cannot record it, because git deletes it with the ref."""
+    """Records who is about to delete a ref. This cannot be in the reflog, which git deletes together with the ref."""
 
     old: str
     who: str
@@ -40,7 +40,7 @@ class Deletion(msgspec.Struct, frozen=True):
 
 
 class Published(msgspec.Struct):
-    """Content of `published.json`."""
+    """Records which ref updates of a repository are published as events. It is stored in `published.json`."""
 
     refs: dict[str, reflog.Known] = {}
     deletions: dict[str, Deletion] = {}
@@ -64,8 +64,8 @@ class PushEventPublisher:
     ) -> int:
         """Publishes the unpublished updates of `refs` (None: all refs). Returns their number.
 
-        Calls `durable` as soon as the events are durable, which is before it returns. Raises BusError if the bus
-        rejects them; they stay unpublished.
+        Calls the callback `durable` as soon as the events are stored, before the remaining work. Raises BusError if the
+        bus rejects the events; the updates then stay unpublished.
         """
         path = self._repositories.path(name)
         async with self._lock(path).held(self._clock):

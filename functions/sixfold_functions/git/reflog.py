@@ -72,7 +72,7 @@ def name_problem(name: str) -> str:
 
 
 def address_of(options: Sequence[str]) -> str:
-    """Returns the committer's address for a push with these options.
+    """Encodes the options of a push as an email address, which git uses as the committer's address.
 
     The address is the only free text that `git receive-pack` writes to the reflog, so the options are kept in it.
     """
@@ -105,7 +105,7 @@ def parse_log(data: bytes, start: int = 0) -> list[Line]:
 def moves(
     ref: str, known: Known, current: str, before: str | None, lines: Sequence[Line], now_ms: int
 ) -> tuple[list[Move], Known]:
-    """Returns the unpublished updates of `ref`, oldest first, and the `Known` to store after publishing.
+    """Returns the unpublished updates of `ref`, oldest first, and the position to store after publishing them.
 
     `current` is the ref's value (NO_COMMIT if it does not exist), read before its reflog. `before` is the value in the
     reflog at offset `known.log_bytes`, or None if the reflog was replaced, for example after a deletion. `lines` are
@@ -137,9 +137,9 @@ def moves(
 
 
 def _happened(lines: Sequence[Line], current: str) -> list[Line]:
-    """Returns the lines whose update really happened, up to the last line that ends at `current`.
+    """Returns the reflog lines whose update really happened, up to the last one that sets the ref to `current`.
 
-    The next line, if there is one, must continue from the line's new value.
+    An earlier update happened if its new value is the old value of the next line.
     """
     last = max((index for index, line in enumerate(lines) if line.new == current), default=-1)
     return [line for index, line in enumerate(lines[: last + 1]) if index == last or lines[index + 1].old == line.new]

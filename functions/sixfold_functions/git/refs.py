@@ -19,7 +19,7 @@ class RefusedError(client.GitError):
 
 
 class MovedError(client.GitError):
-    """The ref does not have the expected value, or another ref is in the way of its name."""
+    """The ref does not have the expected value, or its name conflicts with another ref, as `a` does with `a/b`."""
 
 
 async def check(
@@ -52,9 +52,12 @@ async def update(
 ) -> None:
     """Moves `ref` from `old` to `new` durably, and publishes `git.pushed`. Raises RefusedError and MovedError.
 
-    NO_COMMIT as `old` creates the ref, and as `new` deletes it. The caller has checked IAM's policies, and has stored
-    `new`. Without `change`, an update counts as a fast-forward; this is not checked. `before` is called once the change
-    is allowed. If the bus does not take the event, the ref stays moved and the gateway publishes the event later.
+    If `old` is NO_COMMIT, the ref is created. If `new` is NO_COMMIT, it is deleted. The caller must first check IAM's
+    policies and store the object `new`. `change` is the kind of change, for the rules of protected refs. Without it, an
+    update counts as a fast-forward; this is not checked.
+
+    `before` is called after the change is allowed and before the ref moves. If the bus does not take the event, the ref
+    stays moved and the gateway publishes the event later.
     """
     repositories = client.open_repositories(process)
     path = repositories.path(repository)

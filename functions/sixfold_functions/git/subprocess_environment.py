@@ -43,7 +43,7 @@ def version() -> tuple[int, int]:
 
 
 def problems(data_dir: Path) -> Iterator[Problem]:
-    """The check of `sixfold doctor`: finds a git that is missing or too old."""
+    """Yields a problem for `sixfold doctor` if git is missing or too old."""
     try:
         version()
     except GitMissingError as error:
@@ -87,7 +87,7 @@ def serving(
 
 
 def configuration(repository: Path, settings: GitSettings) -> dict[str, str]:
-    """Returns the settings that every call uses, whatever the repository's own file contains."""
+    """Returns the git settings for every command in `repository`. They override the repository's `config` file."""
     durable = {"core.fsync": "all"} if version() >= (2, 36) else {"core.fsyncObjectFiles": "true"}
     return {
         "safe.directory": str(repository),

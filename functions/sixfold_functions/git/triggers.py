@@ -33,7 +33,7 @@ _ARN = re.compile(
 
 
 class Destination(NamedTuple):
-    """Where a trigger delivers to."""
+    """The topic or function to which a repository's trigger sends changes of refs."""
 
     is_topic: bool
     region: str
@@ -42,7 +42,7 @@ class Destination(NamedTuple):
 
     @property
     def topic(self) -> str:
-        """The topic on the bus."""
+        """Name of the Kafka topic for an SNS destination: `sns.NAME`."""
         return f"sns.{self.name}"
 
 
@@ -66,9 +66,11 @@ def is_fired(trigger: Trigger, push: GitPushed) -> bool:
 async def deliver(
     bus: Bus, trigger: Trigger, push: GitPushed, *, cause: str, configuration_id: str, name: str = "ReferenceChanges"
 ) -> FunctionInvocationRequested | str:
-    """Publishes to a trigger's topic, or returns the invocation of its function for the caller to publish.
+    """Delivers a change of a ref to the destination of a trigger, which is a topic or a function.
 
-    For a topic, returns an error message, or an empty string after success. `cause` is the id of the event or call.
+    For a topic, publishes the record and returns an error message, or an empty string after success. For a function,
+    returns the event that invokes it; the caller must publish that event. `cause` is the id of the event or API call
+    that caused this delivery.
     """
     destination = destination_of(trigger["destinationArn"])
     assert destination is not None, "PutRepositoryTriggers has checked it"

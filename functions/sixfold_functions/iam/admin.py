@@ -1,7 +1,7 @@
-"""Registers issuers and assigns instance profiles to instances, for the operator.
+"""Lets the operator register OIDC token issuers, and assign instance profiles (IAM roles) to instances.
 
-An instance gets its role only through this assignment by name. What an agent reports about itself, for example its
-group, has no influence.
+An instance gets its role only through this assignment by name. What the deployment agent on the instance reports, for
+example its group, has no influence.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""A call to another service's AWS API: its caller, permission checks, the audit trail, and pages of results."""
+"""Helps services such as Git and Pipelines to handle a call of their AWS API.
+
+It identifies the caller, checks permissions, records the call in the audit trail, and splits results into pages.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Finds the secret key and the owner of an access key, so that the gateway can verify AWS signatures.
 
 Access keys belong to sessions (with a session token) or to users. Secret keys are not stored; they are derived from the
-access key id and the root key. A user's access key must be active, which is checked on every call
-(`directory.FRESH_S`).
+access key id and the root key. A user's access key must be active, which is checked on every call, with data that is at
+most `directory.FRESH_S` seconds old.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""Finds who makes a call of IAM, STS or CodeDeploy, and records the call in `iam.calls`, the source of the audit trail.
+"""Identifies the caller of an IAM, STS or CodeDeploy API call, and records the call for the audit trail.
 
-Each call is recorded before its response is sent. Anyone who can reach the port can cause rejected calls without a
-credential, and each record is written twice (to `iam.calls` and to the audit trail). Therefore only a few such calls
-are recorded individually in each time window, and one more record contains the number of the others. Rejected calls
-with a valid credential are always recorded.
+Each call is recorded in the topic `iam.calls` before its response is sent. Anyone who can reach the port can cause
+rejected calls without a credential, and each record is written twice (to `iam.calls` and to the audit trail). Therefore
+only a few such calls are recorded individually in each time window, and one more record contains the number of the
+others. Rejected calls with a valid credential are always recorded.
 """
 
 from __future__ import annotations

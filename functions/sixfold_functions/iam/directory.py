@@ -352,7 +352,7 @@ def _once(event: IssuerRegistered) -> bool:
 
 
 def unreachable(url: str) -> str | None:
-    """Returns why keys cannot be fetched from this issuer, or None if they can."""
+    """Returns why public keys may not be fetched from the OIDC issuer at `url`, or None if the URL is acceptable."""
     parts = urlsplit(url)
     if parts.query or parts.fragment or parts.username or parts.password or not parts.hostname:
         return "its keys cannot be fetched from this URL; expected https://HOST/PATH without query, fragment and user"

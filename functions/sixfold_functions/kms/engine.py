@@ -220,8 +220,8 @@ class KeyEngine:
     async def _run(decide: Callable[[Slowly], Outcome]) -> Outcome:
         """Runs `decide` without blocking the event loop with slow work, such as generating an RSA key.
 
-        `decide` passes such work to the function that it gets as argument. That function interrupts `decide`. The work
-        is then done in a thread, and `decide` runs again with the result.
+        `decide` gets a callback and passes slow work to it. The callback stops `decide` with an exception, and the work
+        runs in a thread. Then `decide` runs again, and this time the callback returns the result of the work.
         """
         ready: list[asyncio.Future[Any]] = []
 
@@ -278,7 +278,8 @@ class KeyEngine:
 def check_lane(request: KeyRequested, key: bytes | None, partition: int) -> None:
     """Raises KmsApiError if a KMS request has the wrong record key or is in the wrong partition.
 
-    Each partition remembers only its own request ids, so a replay in another partition would not be detected.
+    Without this check, a request could be replayed in another partition: each partition remembers only the ids of its
+    own requests.
     """
     lane = signed_requests.lane_of(request.operation, request.access_key_id)
     expected = partitioner.partition_for(lane.encode(), REQUEST_PARTITIONS)

@@ -6,13 +6,14 @@ Each domain key has a number, its epoch. After a key was deleted, `kms.maintenan
 domain key, and re-encrypts the material of the remaining keys with it. At a later hourly run, it destroys the old
 domain key.
 
-The material of a deleted key becomes unreadable within three hours after its DeletionDate. `BOUND_HOURS` is the
-documented limit, the same as AWS's. Backups of the root key file break this guarantee, so delete them before they are
-that old.
+The material of a deleted key becomes unreadable within three hours after its DeletionDate. The documented limit is
+`BOUND_HOURS`, the same as AWS's. Backups of the root key file break this guarantee, so delete them before they are
+`BOUND_HOURS` old.
 
-With several zones, one step comes first: the new domain key is added, but not used. The home zone takes each step only
-when all zones have had the result of the last one for `GRACE_MS`. So every zone can decrypt what any other one
-encrypts, and the deletion takes up to two hours longer, or waits for a zone that is away.
+With several zones, one step comes first: the new domain key is added, but not used. Only one zone, the home zone,
+changes the keys. Before each step, it waits until all zones have had the current keys for `GRACE_MS`. So every zone can
+decrypt what another zone encrypts. The deletion then takes up to two hours longer, and it waits while a zone is
+unreachable.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """State of all keys, aliases and grants, and the encryption of key material. Does no I/O.
 
-The state is built from the events in `kms.keys`. They contain key material only encrypted with the domain key, which is
-stored in the root key file. The encryption context contains the key and version, so that material cannot be moved to
-another key. Each region has its own keys; a multi-Region key has the same id and material in several regions.
+The state is built from the events in `kms.keys`. Key material in these events is always encrypted with a wrapping key
+(also called domain key), which is stored in the root key file. The encryption context contains the key and version, so
+that material cannot be moved to another key. Each region has its own keys; a multi-Region key has the same id and
+material in several regions.
 """
 
 from __future__ import annotations
@@ -224,7 +225,10 @@ class KeyStore:
 
     @property
     def lost_epoch(self) -> int:
-        """Number of the newest wrapping key that encrypted imported material which is now deleted; 0 if none did."""
+        """The highest epoch in which deleted imported key material was encrypted; 0 if there is no such material.
+
+        An epoch is the number of a wrapping key, the key that encrypts stored key material.
+        """
         return max((region.lost_epoch for region in self._regions.values()), default=0)
 
     def root_ids(self) -> set[str]:

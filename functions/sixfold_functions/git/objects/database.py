@@ -274,7 +274,7 @@ class ObjectDatabase:
 
 
 def _canonical(mode: int) -> int:
-    """Returns the mode as git understands it. Old trees have others, such as 100664."""
+    """Converts a file mode to one of git's standard modes. Old trees can have other modes, such as 100664."""
     kind = mode & 0o170000
     return kind if kind != 0o100000 else EXECUTABLE if mode & 0o100 else FILE
 

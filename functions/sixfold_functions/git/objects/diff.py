@@ -82,7 +82,7 @@ def _range(first: bytes, count: bytes | None) -> range:
 def history(objects: ObjectDatabase, commit: str, path: str, count: int) -> dict[str, list[str]]:
     """Returns the newest `count` commits that changed a path, starting at `commit`.
 
-    Each id maps to its children in this history of the path.
+    The result maps the id of each commit to the ids of its children among these commits.
     """
     options = ("--parents", "--date-order", f"--max-count={count}")
     _, output = objects.git("--literal-pathspecs", "rev-list", *options, commit, "--", path)

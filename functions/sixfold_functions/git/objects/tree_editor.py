@@ -25,7 +25,7 @@ class TreeEditor:
     """A tree with changes. Only the folders on the changed paths are read."""
 
     def __init__(self, objects: ObjectDatabase, tree: str) -> None:
-        """`tree` is empty for a tree without files."""
+        """Starts from the git tree with the id `tree`. An empty id means a tree without files."""
         self._objects = objects
         self._root: _Folder = dict(objects.tree(tree))
 
@@ -75,7 +75,7 @@ class TreeEditor:
                 break
 
     def write(self) -> str:
-        """Adds the changed trees to the objects, and returns the id of the root."""
+        """Adds the changed git trees to the object database, and returns the id of the root tree."""
         return self._written(self._root).oid
 
     def _written(self, item: Entry | _Folder) -> Entry:

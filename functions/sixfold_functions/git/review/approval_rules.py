@@ -59,13 +59,16 @@ def templates_of(known: Documents, repository_id: str) -> list[Document]:
 
 
 def applies(content: str, destination_ref: str) -> bool:
-    """Returns whether a template is for pull requests into a ref."""
+    """Returns whether the approval rule template `content` applies to pull requests into `destination_ref`."""
     patterns = msgspec.json.decode(content, type=_Content).destination_references
     return not patterns or any(_matches(destination_ref, each) for each in patterns)
 
 
 def is_satisfied(content: str, approver_arns: Collection[str]) -> bool:
-    """Returns whether each statement of a rule has enough approvals from its pool."""
+    """Returns whether the approvers satisfy the approval rule `content`.
+
+    Each statement of the rule needs a number of approvals from its pool, the list of those who may approve.
+    """
     return all(
         sum(_is_member(arn, each.approval_pool_members) for arn in approver_arns) >= each.number_of_approvals_needed
         for each in msgspec.json.decode(content, type=_Content).statements
@@ -73,7 +76,7 @@ def is_satisfied(content: str, approver_arns: Collection[str]) -> bool:
 
 
 def _is_member(arn: str, pool: list[str]) -> bool:
-    """Returns whether an approver is in a pool.
+    """Returns whether the approver `arn` is in `pool`, a rule's list of those who may approve.
 
     An empty pool includes everybody. `CodeCommitApprovers:ACCOUNT:NAME` names a user, or a session as `ROLE/SESSION`.
     """

@@ -1,7 +1,7 @@
 """Pull requests: their state, how they follow their branches, and what a merge still needs.
 
-The refs are the source of truth, and the catalog may lag behind them. So every reader calls `follow` before it uses a
-pull request.
+Pull requests are stored in the catalog (`git/catalog.py`), which may lag behind the branches. The branches are the
+source of truth, so every reader calls `follow` before it uses a pull request.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class Merged(msgspec.Struct, frozen=True):
 
 
 class PullRequest(msgspec.Struct, kw_only=True, rename="camel", dict=True):
-    """A copy of a pull request's catalog entry.
+    """A pull request, as an in-memory copy of its stored entry in the catalog.
 
     Its methods change it and add events. `changes` returns what must be stored.
     """
@@ -99,24 +99,27 @@ class PullRequest(msgspec.Struct, kw_only=True, rename="camel", dict=True):
 
     @property
     def is_open(self) -> bool:
-        """Whether it was neither closed nor merged."""
+        """Whether the pull request is neither closed nor merged."""
         return self.closed_by is None
 
     @property
     def revision_id(self) -> str:
-        """Identifies what reviewers approve. It changes when the source moves."""
+        """Id of the version that reviewers approve. It changes when the source branch gets another commit."""
         return hashlib.sha256(f"{self.repository_id}/{self.id}/{self.source_commit}".encode()).hexdigest()
 
     @property
     def merge_metadata(self) -> Document:
-        """As in CodeCommit's API."""
+        """Whether, how and by whom the pull request was merged, as `mergeMetadata` of CodeCommit's API."""
         if self.merged is None:
             return {"isMerged": False}
         commit, option, by = msgspec.structs.astuple(self.merged)
         return {"isMerged": True, "mergedBy": by.arn or None, "mergeCommitId": commit, "mergeOption": option}
 
     def note(self, kind: str, member: str, actor: Actor, now_s: float, **metadata: Any) -> None:
-        """Adds the event `PULL_REQUEST_<kind>` of CodeCommit's API, with `metadata` as its `<member>EventMetadata`."""
+        """Adds an event to the history of the pull request, in the format of CodeCommit's API.
+
+        Its type is `PULL_REQUEST_<kind>`. `metadata` goes into its field `<member>EventMetadata`.
+        """
         self.events_count += 1
         self.active_s = now_s
         self.new_events.append(
@@ -132,12 +135,12 @@ class PullRequest(msgspec.Struct, kw_only=True, rename="camel", dict=True):
         )
 
     def close(self, actor: Actor, now_s: float) -> None:
-        """Closes it without a merge."""
+        """Closes the pull request without a merge."""
         self.closed_by, self.merging = actor, None
         self.note("STATUS_CHANGED", "pullRequestStatusChanged", actor, now_s, pullRequestStatus="CLOSED")
 
     def close_as_merged(self, merged: Merged, now_s: float) -> None:
-        """Closes it after the destination has moved."""
+        """Closes the pull request as merged. The destination branch must already contain the merge."""
         self.closed_by, self.merging, self.merged = merged.by, None, merged
         self.note(
             *("MERGE_STATE_CHANGED", "pullRequestMergedStateChanged", merged.by, now_s),
@@ -147,7 +150,7 @@ class PullRequest(msgspec.Struct, kw_only=True, rename="camel", dict=True):
         )
 
     def put_rule(self, rule: Document, content: str, actor: Actor, now_s: float) -> Document:
-        """Adds an approval rule with `content`, or changes the content of one that it has. Returns the stored rule."""
+        """Adds an approval rule with `content`, or changes the content of an existing one. Returns the stored rule."""
         stored = {"creationDate": now_s, **rule, "lastModifiedDate": now_s, "lastModifiedUser": actor.arn}
         stored |= {"approvalRuleContent": content, "ruleContentSha256": approval_rules.sha256(content)}
         self._note_rule("UPDATED" if rule in self.rules else "CREATED", stored, actor, now_s)
@@ -164,7 +167,7 @@ class PullRequest(msgspec.Struct, kw_only=True, rename="camel", dict=True):
         self.note(f"APPROVAL_RULE_{change}", "approvalRule", actor, now_s, **metadata)
 
     def changes(self) -> list[Change]:
-        """Returns the changes of the catalog that store it with its new events."""
+        """Returns the catalog entries to write for the pull request and its new events. Clears `new_events`."""
         events, self.new_events = self.new_events, []
         return [
             *((EVENT_KIND, f"{self.id}/{each['number'] % EVENTS_MAX}", each) for each in events),
@@ -214,7 +217,7 @@ def events_of(known: Documents, pull: PullRequest) -> list[Document]:
 
 
 async def follow(repositories: client.GitRepositories, pull: PullRequest, now_s: float) -> None:
-    """Updates an open pull request to the refs as they are now, in memory.
+    """Updates an open pull request with the current commits of its two branches. Does not store it.
 
     If the source has moved, the pull request gets a new revision without approvals. It is closed if one of its branches
     was deleted, or if the destination now contains the source's commits.
@@ -251,7 +254,10 @@ async def follow(repositories: client.GitRepositories, pull: PullRequest, now_s:
 def _compare(
     repositories: client.GitRepositories, pull: PullRequest, source: str, destination: str
 ) -> tuple[str, Merged | None]:
-    """Returns the merge base of two commits, and the merge of the pull request if `destination` contains one."""
+    """Finds the merge base of two commits, and whether the pull request is already merged into `destination`.
+
+    Returns the merge base, and the details of the merge or None.
+    """
     if pull.merging and pull.merging.commit == destination:  # the usual case during a merge
         return pull.merge_base, pull.merging
     with database.opened(repositories, pull.repository) as objects:
@@ -271,7 +277,10 @@ def _compare(
 
 
 def last_pusher(repositories: client.GitRepositories, repository: str, ref: str, commit: str) -> Actor:
-    """Returns who last moved an existing ref to `commit`. Git writes the reflog before it moves the ref."""
+    """Returns who last moved an existing ref to `commit`, according to the reflog.
+
+    The reflog is up to date, because git writes it before it moves the ref.
+    """
     try:
         with (repositories.path(repository) / "logs" / ref).open("rb") as file:
             end = start = file.seek(0, os.SEEK_END)
@@ -310,7 +319,7 @@ async def keep(repositories: client.GitRepositories, repository: str, *commits: 
 
 
 class Requirement(msgspec.Struct, frozen=True):
-    """A condition for a merge, or a check that is not required."""
+    """A condition for merging a pull request, with its state. Optional checks have `required` set to false."""
 
     kind: Literal["rule", "approvals", "check", "up_to_date"]
     name: str
@@ -321,7 +330,7 @@ class Requirement(msgspec.Struct, frozen=True):
 
     @property
     def blocks(self) -> bool:
-        """Whether it prevents the merge."""
+        """Whether this condition prevents the merge: it is required and not met."""
         return self.required and self.state != "success"
 
 

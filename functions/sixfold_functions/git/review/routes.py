@@ -77,11 +77,11 @@ class _Call:
             raise Problem(422, f"expected JSON like {example}: {error}") from None
 
     async def commit(self) -> str:
-        """Returns the commit that the path names."""
+        """Returns the id of the commit that the request's URL names."""
         return await asyncio.to_thread(self.repositories.resolve, self.name, self.request.path_params["revision"])
 
     async def pull_request(self, action: str) -> tuple[catalog.Catalog, pull_requests.PullRequest]:
-        """Checks a permission, and returns the current state of the pull request that the path names."""
+        """Checks a permission, and returns the current state of the pull request that the request's URL names."""
         repository_id, number = await self.allow(action), self.request.path_params["number"]
         known = await catalog.STORE.read(self.process)
         document = known.all(pull_requests.KIND).get(number)

@@ -25,14 +25,14 @@ CONTEXTS_MAX = 100
 
 
 class Statuses:
-    """The newest status of each context, by repository and commit."""
+    """The newest status of each check, by repository and commit. A check's name is called its context."""
 
     def __init__(self, statuses_max: int = STATUSES_MAX) -> None:
         self._commits: dict[tuple[str, str], dict[str, CommitStatusPosted]] = {}
         self._room = statuses_max
 
     def apply(self, event: Event) -> None:
-        """Applies an event of the topic."""
+        """Stores the commit status in an event of the topic `git.statuses`."""
         if not isinstance(event, CommitStatusPosted):
             return
         if event.context.startswith(PIPELINE_CONTEXT) and not event.creator.startswith("pipeline:"):
@@ -44,7 +44,7 @@ class Statuses:
             self._room += len(self._commits.pop(next(iter(self._commits))))
 
     def of(self, repository: str, commit: str) -> Mapping[str, CommitStatusPosted]:
-        """Returns the statuses of a commit by context."""
+        """Returns the statuses of a commit, by the name of their check."""
         return self._commits.get((repository, commit), {})
 
 
@@ -60,7 +60,7 @@ class _Open:
 
 
 async def read(process: Process, repository: str, commit: str) -> Mapping[str, CommitStatusPosted]:
-    """Returns the current statuses of a commit by context. Raises BusError."""
+    """Returns the current statuses of a commit, by the name of their check. Raises BusError."""
     opened = await process.resources.get(_Open)
     await opened.view.catch_up()
     return opened.statuses.of(repository, commit)

@@ -24,7 +24,7 @@ _POINTER = re.compile(rb"version https://git-lfs\.github\.com/spec/v1\noid sha25
 
 
 def pointer_of(content: bytes) -> tuple[str, int] | None:
-    """Returns the id and the size that a pointer file names; None for any other content."""
+    """Parses a Git LFS pointer file. Returns the id and the size of its object; None for any other content."""
     found = _POINTER.fullmatch(content)
     return (found[1].decode(), int(found[2])) if found else None
 

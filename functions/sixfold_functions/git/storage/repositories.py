@@ -48,7 +48,7 @@ _HEADS = "refs/heads/"
 
 
 class CommitInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """The fields of a commit that lists show."""
+    """A summary of a commit, for lists of commits."""
 
     commit: str
     author: str
@@ -281,7 +281,7 @@ class GitRepositories:
         )
 
     def _candidates(self, name: str, revision: str) -> list[ObjectID]:
-        """Returns the objects that `revision` may name.
+        """Returns the ids of the objects that `revision` can mean. A branch and a tag can have the same name.
 
         A commit id or a full ref is never looked up as a branch name, because any pusher could create such a branch.
         """

@@ -51,7 +51,7 @@ class Child:
             yield cls(process, idle_timeout_s)
 
     async def feed(self, request: AsyncIterable[bytes], head: Iterable[bytes] = ()) -> None:
-        """Writes `head`, which was already read from `request`, and then the rest of `request`.
+        """Writes the client's request to git's input. `head` has the chunks that were already read from `request`.
 
         If the process stops reading, the rest is still read and discarded.
         """

@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 
 class Pointer(msgspec.Struct, frozen=True):
-    """An object as a client names it."""
+    """The id (SHA-256) and the size of an LFS object, in a client's request."""
 
     oid: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]
     size: Annotated[int, msgspec.Meta(ge=0)]
@@ -53,7 +53,7 @@ class LfsApi:
         self._store = service.repositories.lfs
 
     def routes(self, prefix: str) -> list[Route]:
-        """Returns the routes. `prefix` is the path of a repository, with `{repository}`."""
+        """Returns the routes. `prefix` is the URL path of a repository, with the placeholder `{repository}`."""
         table = (
             ("objects/batch", ("POST",), self._batch, BODY_BYTES_MAX),
             ("objects/verify", ("POST",), self._verify, BODY_BYTES_MAX),

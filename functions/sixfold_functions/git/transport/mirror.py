@@ -60,18 +60,18 @@ class Remote:
         return [line.split("\t", 1) for line in listed.split("\n") if "\t" in line]
 
     async def default_branch(self) -> str:
-        """Returns the short name of its default branch; empty if it has no commits. Raises GitCommandError."""
+        """Returns the short name of the remote's default branch; empty without commits. Raises GitCommandError."""
         targets = (value for value, name in await self._listed("--symref", patterns=["HEAD"]) if name == "HEAD")
         return next((each.removeprefix("ref: refs/heads/") for each in targets if each.startswith("ref: ")), "")
 
     async def refs(self) -> dict[str, str]:
-        """Returns its branches and tags with their ids. Raises GitCommandError."""
+        """Returns the remote's branches and tags with their ids. Raises GitCommandError."""
         listed = await self._listed("--heads", "--tags", "--refs")
         return {ref: value for value, ref in listed if ref.startswith(_PUBLIC) and is_ref_name(ref)}
 
 
 class Mirror:
-    """A local repository with its remote. Methods raise GitError."""
+    """A local repository that copies the branches and tags of a remote repository. Methods raise GitError."""
 
     def __init__(self, process: Process, name: str, remote: Remote) -> None:
         self._process = process
@@ -166,5 +166,5 @@ class Mirror:
 
 
 def _is_in_the_way(ref: str, others: Collection[str]) -> bool:
-    """Returns whether `ref` is a folder in the name of another ref, or the reverse. Git cannot store both."""
+    """Returns whether the name `ref` conflicts with one of `others`, as `a` does with `a/b`. Git cannot store both."""
     return any(each.startswith(f"{ref}/") or ref.startswith(f"{each}/") for each in others)

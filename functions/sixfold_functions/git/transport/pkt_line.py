@@ -29,7 +29,7 @@ def packet(data: bytes) -> bytes:
 
 
 def band(number: int, text: str) -> bytes:
-    """Encodes at most 900 bytes of `text` for side band `number`."""
+    """Encodes at most 900 bytes of `text` as a pkt-line for git's side-band channel `number`."""
     return packet(bytes((number,)) + text.encode()[:900])
 
 
@@ -113,7 +113,7 @@ class PushCommands:
             raise ProtocolError(f"expected the update of a ref, found {each[:100]!r}; signed pushes are not supported")
 
     def refusal(self, reasons: Mapping[str, str]) -> bytes:
-        """Returns the report of a push that is refused as a whole. `reasons` says why, for some of the refs."""
+        """Returns the response that refuses all refs of this push. `reasons` maps some of the refs to a reason."""
         lines = [f"ng {ref} {reasons.get(ref, 'another ref of this push is refused')[:900]}\n" for ref in self.refs]
         report = b"".join(packet(each.encode(errors="surrogateescape")) for each in ("unpack ok\n", *lines)) + FLUSH
         if not self.side_band:

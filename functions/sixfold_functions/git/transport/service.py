@@ -50,7 +50,7 @@ def status_of(error: errors.SixfoldError) -> int:
 
 @dataclass(frozen=True, kw_only=True)
 class Exchange:
-    """The client's side of a fetch or a push."""
+    """One fetch or push: the caller, the request stream, and the functions that send the response."""
 
     principal: Principal | None
     repository: str
@@ -87,7 +87,10 @@ class GitService:
         return self.settings.pack_bytes_max + self.settings.commands_bytes_max
 
     async def admit(self, principal: Principal | None, name: str, *, writes: bool) -> Path:
-        """Returns the folder of a repository if the caller may read it, or may change some part of it."""
+        """Checks the caller's permission for a repository, and returns the repository's folder.
+
+        The caller must be allowed to read it or, with `writes`, to push to at least one ref.
+        """
         await self._permissions.require(principal, access.PUSH if writes else access.PULL, name)
         path = self.repositories.path(name)
         if writes and (await catalog.STORE.read(self._process)).repository(self.repositories.id_of(name)).get(
@@ -99,7 +102,10 @@ class GitService:
         return path
 
     async def advertisement(self, program: Program, principal: Principal | None, name: str, protocol: str) -> bytes:
-        """Returns the server's features and the refs. 100,000 refs need about 7 MB."""
+        """Returns git's first response to a client: the server's capabilities and the repository's refs.
+
+        With 100,000 refs, the response has about 7 MB.
+        """
         path = await self.admit(principal, name, writes=program == "git-receive-pack")
         is_constant = (program, protocol) == ("git-upload-pack", _VERSION_2)
         if is_constant and self._features:
@@ -118,7 +124,7 @@ class GitService:
         return body
 
     async def serve(self, program: Program, exchange: Exchange) -> None:
-        """Streams a fetch or a push. Also raises ClientGoneError."""
+        """Serves a fetch or a push as a stream. Raises SixfoldError, or ClientGoneError if the client disconnects."""
         try:
             async with asyncio.timeout(self.settings.call_timeout_s):
                 await (self._fetch if program == "git-upload-pack" else self._push)(exchange)
@@ -301,7 +307,10 @@ async def _answer(exchange: Exchange, data: bytes) -> None:
 
 
 async def _decline(exchange: Exchange, rest: AsyncIterator[bytes], report: bytes) -> None:
-    """Answers a push without git. Discards the rest of the request, because the client does not stop sending it."""
+    """Answers a push with `report`, without running git.
+
+    Reads and discards the rest of the request, because the client does not stop sending it.
+    """
     if not exchange.stateless:  # the client may keep its side open until it has the report
         await exchange.write(report)
     if exchange.stateless or report:

@@ -32,13 +32,13 @@ def repository_of(request: Request) -> str:
 
 
 class SmartHttp:
-    """The endpoints. Their errors are plain text, which git shows after `remote:`."""
+    """The HTTP endpoints for git fetches and pushes. Their errors are plain text, which git shows after `remote:`."""
 
     def __init__(self, service: GitService) -> None:
         self._service = service
 
     def routes(self, prefix: str) -> list[Route]:
-        """Returns the routes. `prefix` is the path of a repository, with `{repository}`."""
+        """Returns the routes. `prefix` is the URL path of a repository, with the placeholder `{repository}`."""
         # Fetches and pushes are streamed and have limits of their own (`settings.py`).
         streamed = functools.partial(Route, methods=("POST",), allow=access.KINDS, body_bytes_max=None)
         return [

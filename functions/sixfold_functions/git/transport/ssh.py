@@ -175,7 +175,10 @@ class SshServer:
 
 
 class _Connection(asyncssh.SSHServer):
-    """One client. asyncssh refuses whatever this class does not allow, such as passwords and forwarding."""
+    """The SSH connection of one client.
+
+    The library asyncssh refuses whatever this class does not allow, such as passwords and forwarding.
+    """
 
     def __init__(self, server: SshServer) -> None:
         self.connection: asyncssh.SSHServerConnection
@@ -229,7 +232,10 @@ def _host_key(process: Process) -> asyncssh.SSHKey:
 
 
 def _parsed(command: str) -> tuple[str, str, list[str]]:
-    """Returns the program, the name of the repository and further arguments; all are empty for any other command."""
+    """Splits the command of an SSH session into the program, the repository's name and further arguments.
+
+    All are empty if the command does not have this form. Raises RequestError if the repository's path is invalid.
+    """
     try:
         program, path, *rest = shlex.split(command[:1000])
     except ValueError:

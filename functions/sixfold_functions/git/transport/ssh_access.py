@@ -36,7 +36,7 @@ def host_key_file(data_dir: Path) -> Path:
 
 
 def announce(data_dir: Path, *, url: str, host_key: str) -> None:
-    """Stores where the server listens, for the other gateways."""
+    """Writes the SSH server's URL and public host key to the data folder, where other gateways read them."""
     private_files.replace(folder_of(data_dir) / "server.json", msgspec.json.encode({"url": url, "host_key": host_key}))
 
 
@@ -45,7 +45,7 @@ def announced(data_dir: Path) -> dict[str, str]:
 
 
 async def current_directory(process: Process) -> iam.Directory:
-    """Returns the up-to-date IAM directory, so that a deleted key is refused at once. Raises BusError."""
+    """Returns IAM's current users and keys, so that a deleted SSH key is refused at once. Raises BusError."""
     return await (await process.resources.get(iam.open_directory)).current()
 
 
@@ -56,13 +56,16 @@ async def owner_of(process: Process, key_id: str) -> Principal | None:
 
 
 class LfsTokens:
-    """Issues and verifies tokens. `principal` is registered in `gateway.passwords`."""
+    """Issues and verifies the tokens with which SSH users call the Git LFS API over HTTP.
+
+    A client sends its token as a password. The gateway checks it with the method `principal` (see `gateway.passwords`).
+    """
 
     def __init__(self, process: Process) -> None:
         self._process = process
 
     def authorization(self, key_id: str, repository: str) -> str:
-        """Returns the value of an Authorization header."""
+        """Creates an LFS token for an SSH key and a repository. Returns it as the value of an Authorization header."""
         token = self._token(key_id, repository, int(self._process.clock.now()) + TOKEN_S)
         return "Basic " + base64.b64encode(f"{_USER}{key_id}:{token}".encode()).decode()
 

@@ -1,7 +1,8 @@
 """Starts the SSH server in a gateway as soon as an IAM user has an SSH key.
 
-A system that never had a key has no port open, imports no SSH library and reads nothing for it. The host key is created
-with the first key. If the host key exists, a gateway looks for users' keys at its start.
+Until the first user key is added, the gateway opens no SSH port, imports no SSH library and reads no data for SSH. The
+server's host key is created together with the first user key. If the host key exists, a gateway looks for users' keys
+at its start.
 """
 
 from __future__ import annotations

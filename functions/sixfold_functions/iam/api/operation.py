@@ -1,6 +1,7 @@
 """Types and helpers for the operations of the IAM API. Does no I/O.
 
-An operation gets a request with the directory, and returns a result and events.
+An operation gets a request, which includes the current users, roles and policies. It returns a response, and the events
+that store its changes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The dashboard's panel for roles and users. Each call of IAM is in the audit trail, so its pages are not live."""
+"""The dashboard's panel for roles and users.
+
+Its pages do not refresh automatically, because each call of IAM adds a record to the audit trail.
+"""
 
 from __future__ import annotations
 

@@ -203,7 +203,8 @@ class Wanted(NamedTuple):
 class Asker(NamedTuple):
     """The caller of AssumeRole.
 
-    `principals` are its names in trust policies, and `own` evaluates its own policies.
+    `principals` are the names by which a trust policy can refer to the caller. `own` is a function that evaluates the
+    caller's own policies.
     """
 
     arn: str

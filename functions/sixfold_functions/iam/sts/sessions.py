@@ -1,8 +1,8 @@
 """Creates and verifies session credentials without storing them.
 
-The secret key of an access key is an HMAC of its id with the key `sts`. The session token contains the session's data,
-encrypted with the key `session`. A gateway with both keys can verify every session, and there is no table of secrets
-that could be stolen.
+Two keys are used (`SessionKeys`). A secret access key is the HMAC of the access key id, computed with the key `sts`. A
+session token contains the session's data, encrypted with the key `session`. A gateway with both keys can verify every
+session, and there is no table of secrets that could be stolen.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Signs and verifies checkpoints of the audit trail. A checkpoint is the signed root of a Merkle tree.
 
-The entries for the records of one topic partition form a chain, and each chain has one tree. Its leaves are all entries
-in the order of the audit topic, including duplicates after a crash, so a tree only grows. With a saved checkpoint,
-anyone can later check whether the entries were changed. With the verifier key alone, anyone can check the proof of a
-single entry.
+The audit entries that come from one topic partition are called a chain. Each chain has one tree. The leaves are the
+chain's entries in the order of the audit topic, including duplicates after a crash, so a tree only grows. With a saved
+checkpoint, anyone can later check whether the entries were changed. With only the public key (the verifier key), anyone
+can check the proof of a single entry.
 """
 
 from __future__ import annotations

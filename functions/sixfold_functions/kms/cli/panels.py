@@ -1,4 +1,7 @@
-"""The dashboard's panel for keys. Each call of KMS is in the audit trail, so its pages are not live."""
+"""The dashboard's panel for keys.
+
+Its pages do not refresh automatically, because each call of KMS adds a record to the audit trail.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """The commands for the root key: `sixfold kms init`, `unseal`, `seal` and `rotate-root`.
 
-Secrets are read from files with mode 0600 or from prompts, never from the command line. Shares are written or shown
-before anything depends on them.
+Secrets are read from files with mode 0600 or from prompts, never from the command line. The root key can be protected
+by Shamir shares, parts of a secret for several people. New shares are written or shown before the root key file depends
+on them.
 """
 
 from __future__ import annotations
@@ -222,7 +223,10 @@ def _new(
     token: tuple[str, str, Path | None],
     credential: str,
 ) -> Seal:
-    """Creates a seal of `kind` that protects a new root key. The seal is open. Raises RootKeyError or UsageError."""
+    """Creates the seal for a new root key: the mechanism that protects it, such as a passphrase.
+
+    `kind` selects the mechanism. The seal is returned unlocked. Raises RootKeyError or UsageError.
+    """
     match kind:
         case KeyFileSeal.kind:
             made: Seal = KeyFileSeal.new()

@@ -1,8 +1,8 @@
 """KMS API operations for grants. A grant allows a principal some operations on a key.
 
-If a principal may create grants only because of a grant, its new grants cannot allow more than that one. A grant is
-effective as soon as its event is in the topic, until it is retired or revoked. Its token only identifies it and is not
-secret.
+If a principal may create grants only because of a grant, its new grants cannot allow more than its own grant. A grant
+is effective as soon as its event is in the topic, until it is retired or revoked. A grant token only identifies the
+grant and is not secret.
 
 Source: AWS KMS Developer Guide, "Grants in AWS KMS".
 """

@@ -1,4 +1,4 @@
-"""`sixfold git protect|unprotect|protections|status`."""
+"""The commands for protected refs and commit statuses: `sixfold git protect|unprotect|protections|status`."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class State(enum.StrEnum):
 
 
 def coloured(state: str) -> str:
-    """Returns the markup for the state of a check."""
+    """Returns the state of a check, such as `success`, with markup that colours it in the terminal."""
     return f"[{_COLOURS.get(state, 'red')}]{output.literal(state)}[/]"
 
 

@@ -59,7 +59,10 @@ async def _pages(at: Remote, operation: str, member: str, **given: Any) -> Async
 
 
 def _flat(answer: Json) -> Json:
-    """Returns the pull request of a response, with the fields of its only target moved to the top level."""
+    """Returns the pull request in an API response as one flat dict.
+
+    The fields of the only entry in `pullRequestTargets` move to the top level.
+    """
     pull = dict(answer["pullRequest"])
     [target] = pull.pop("pullRequestTargets")
     return {**pull, **target}

@@ -134,7 +134,10 @@ def _encoded(body: Json) -> bytes:
 
 
 def run(ctx: typer.Context, url: str | None, repository: str | None, work: Callable[[Remote], Awaitable[T]]) -> T:
-    """Runs `work` with the repository that the options or the working copy name."""
+    """Connects to a repository at a gateway, and calls `work` with that connection.
+
+    `url` and `repository` are the command's options. The defaults come from the working copy and the data folder.
+    """
 
     async def connected() -> T:
         import httpx
@@ -179,7 +182,10 @@ def current_branch() -> str:
 
 
 def _origin() -> tuple[str, str]:
-    """Returns the gateway and the repository of the working copy. The gateway of an SSH remote is not known."""
+    """Returns the gateway URL and the repository name from a git remote of the current working copy.
+
+    The URL is empty for an SSH remote.
+    """
     rows = [row.split(" ", 1) for row in local_git("config", "--get-regexp", r"^remote\..*\.url$").splitlines()]
     found = [(row[0], match) for row in rows if (match := _CLONE_URL.fullmatch(row[-1]))]
     if not found:
