@@ -1,1 +1,1 @@
-"""The capabilities of Sixfold, each a folder; they meet as events."""
+"""The services of Sixfold, called capabilities. Each has its own folder, and they communicate through events."""

@@ -162,8 +162,8 @@ def plan(
 ) -> Plan:
     """Compares the `declared` topics with the `existing` ones and returns the changes.
 
-    More partitions move keys to other partitions, so they are added only with `allow_partitions`. The plan names the
-    `functions` that would lose access to their state by this.
+    Adding partitions moves keys to other partitions, so it is planned only with `allow_partitions`. The plan names the
+    `functions` that would then lose access to their state.
     """
     keyed = [each for each in functions if each.has_keyed_state]
     specs = {spec.name: spec for spec in declared}

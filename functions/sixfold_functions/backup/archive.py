@@ -47,14 +47,17 @@ T = TypeVar("T")
 
 
 class Folder(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """A new folder. Paths are relative to the data folder, and bytes, because names need not be UTF-8."""
+    """A change in a backup: a folder was created.
+
+    Paths are relative to the data folder. They are bytes, because file names need not be UTF-8.
+    """
 
     path: bytes
     mode: int
 
 
 class Chunk(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """A part of a file. Offset 0 replaces the file."""
+    """A change in a backup: `data` is written to a file at `offset`. A chunk at offset 0 replaces the whole file."""
 
     path: bytes
     mode: int
@@ -63,13 +66,13 @@ class Chunk(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class Removal(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """A file, or a folder with its content, is gone."""
+    """A change in a backup: a file was deleted, or a folder with its content."""
 
     path: bytes
 
 
 class BusPage(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """Changes of the bus."""
+    """A change in a backup: one page of changes to the bus's topics, records, committed offsets and table rows."""
 
     page: changes.Page
 
@@ -108,29 +111,29 @@ class Point(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Stored(NamedTuple):
-    """A point with the SHA-256 of its object."""
+    """A restore point, with the SHA-256 of the stored object that contains it."""
 
     point: Point
     digest: bytes
 
 
 def system_store(url: str) -> Store:
-    """The part of the store at `url` that this module describes. Raises UsageError for an invalid URL."""
+    """Opens the folder `system/` of the object store at `url`. Raises UsageError for an invalid URL."""
     return Below(object_store.open_store(url), "system")
 
 
 def newest_sequence(store: Store) -> int:
-    """Sequence of the newest point; 0 if there is none. Raises StoreError."""
+    """Returns the sequence number of the newest restore point; 0 if there is none. Raises StoreError."""
     return max((int(found[1]) for item in store.names("points") if (found := _POINT.fullmatch(item.name))), default=0)
 
 
 def root_name(content: bytes) -> str:
-    """Name of a root key file in `Point.root`."""
+    """Returns the name under which the backup stores a root key file: the SHA-256 of its `content`."""
     return hashlib.sha256(content).hexdigest()
 
 
 def domain_keys(root: Root) -> list[bytes]:
-    """Fingerprints for `Point.domain_keys`."""
+    """Returns a fingerprint of each domain key in `root`. Domain keys encrypt the key material of KMS."""
     return [hmac.digest(key, b"sixfold backup fingerprint", "sha256")[:16] for key in root.epochs.values()]
 
 
@@ -185,11 +188,11 @@ class Archive:
         return name
 
     def encode(self, point: Point) -> bytes:
-        """Returns the object of a point, for `add_point`."""
+        """Serializes and encrypts a restore point. Returns the bytes to pass to `add_point`."""
         return self._encrypt(_point_name(point.sequence), point)
 
     def add_point(self, sequence: int, data: bytes) -> bool:
-        """Stores a point. Returns False if another one has its sequence."""
+        """Stores an encoded restore point. Returns False if a different point already has this sequence number."""
         name = _point_name(sequence)
         # The store's client repeats a request whose reply was lost, and then finds its own object.
         return self.store.create(name, data) or self.store.read(name) == data
@@ -251,14 +254,14 @@ class Archive:
         yield from point.changes
 
     def first_to_keep(self, newest: Point, since_ms: int) -> int:
-        """Returns the base of the generation that a restore to `since_ms` needs."""
+        """Returns the sequence number of the full copy from which a restore to the time `since_ms` starts."""
         base = self.point(newest.base).point
         while base.at_ms > since_ms and base.sequence > newest.first:
             base = self.point(self.point(base.sequence - 1).point.base).point
         return base.sequence
 
     def delete_before(self, first: Point) -> None:
-        """Deletes the generations before that of `first`."""
+        """Deletes all restore points before `first`, which must be a full copy, and the packs with their changes."""
         for item in self.store.names("points"):
             if item.name < _point_name(first.sequence):
                 self.store.delete(item.name)

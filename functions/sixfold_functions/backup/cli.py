@@ -308,7 +308,10 @@ def _open(url: str, secrets: _Secrets) -> Backup:
 
 @dataclasses.dataclass(frozen=True)
 class _Secrets:
-    """Where the secret of a seal comes from: options, the environment, an unsealed system, or a prompt."""
+    """Gets the passphrase, key shares or PIN that unlock the root key of a backup.
+
+    They come from command-line options, the environment, a system that is already unlocked, or a prompt.
+    """
 
     data_dir: Path
     passphrase_file: Path | None

@@ -52,7 +52,7 @@ def changes_by_renames_only(folder: str) -> bool:
 
 
 def has_moving_content(folder: str) -> bool:
-    """Whether content moves within the folder while it is read: by a repack, or by the rename of a repository."""
+    """Whether data can move within `folder` while the backup reads it, by `git repack` or a repository's rename."""
     return _REPACKED.fullmatch(folder) is not None
 
 

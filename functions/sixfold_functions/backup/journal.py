@@ -22,7 +22,7 @@ _LENGTH_BYTES = 4
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True):
-    """What one restore point adds."""
+    """The journal's record of one restore point: its digest, and the offsets and file metadata that changed."""
 
     digest: bytes
     """SHA-256 of the point's object."""
@@ -32,7 +32,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Cursor(NamedTuple):
-    """The progress of a generation: the next offset of each partition, and the stamp of each file."""
+    """What a backup already contains: the next offset of each partition, and each file's inode, size and mtime."""
 
     positions: dict[str, int]
     stamps: dict[bytes, Stamp]
@@ -48,7 +48,7 @@ def _framed(entry: Entry) -> bytes:
 
 
 def _entries(data: bytes) -> Iterator[tuple[Entry, int]]:
-    """Yields the entries with their ends, up to one that a crash has cut off."""
+    """Yields each journal entry in `data` with the offset of its end. Stops at an entry that a crash has cut off."""
     end = 0
     while end < len(data):
         start = end + _LENGTH_BYTES
@@ -68,7 +68,7 @@ def append(data_dir: Path, entry: Entry) -> None:
 
 
 def replace(data_dir: Path, base: Entry | None) -> None:
-    """Replaces the journal with the entry of a stored base point, or empties it for None."""
+    """Replaces the journal with `base`, the entry of a stored full copy. Empties the journal if `base` is None."""
     private_files.replace(_path(data_dir), b"" if base is None else _framed(base))
 
 

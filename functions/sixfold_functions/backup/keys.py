@@ -1,7 +1,7 @@
-"""Adds the newest KMS keys to a restore, whatever time it restores. Does no I/O.
+"""Adds the newest KMS keys to a restore, even if it restores an earlier time. Does no I/O.
 
-The store has only one root key file, and the restored system will replace its domain keys. A key that this system did
-not know would then be unreadable, for all later restores too. So keys never go back in time.
+The backup has only one root key file. The restored system will replace the domain keys in that file, which encrypt all
+KMS keys. A KMS key that the restored system did not know would then be unreadable, in all later restores too.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _RECENT_CHANGELOG = f"{'.'.join(RECENT)}.changelog"
 
 
 class LaterKeys:
-    """The records of the topic of keys in later restore points."""
+    """Collects the KMS key changes that were backed up after the restored time, and adds them to the restore."""
 
     def __init__(self, *, replaces: bool) -> None:
         self.replaces = replaces
@@ -30,12 +30,12 @@ class LaterKeys:
         self._topic: changes.Topic | None = None
 
     def find_topic(self, earlier: Iterable[Change]) -> None:
-        """Looks for the topic in the earlier changes of the same generation."""
+        """Finds the topic of KMS key changes in `earlier`, the preceding changes since the last full copy."""
         found = (_named(TOPIC, change.page) for change in earlier if isinstance(change, BusPage))
         self._topic = next(filter(None, found), None)
 
     def read(self, later: Iterable[Change]) -> None:
-        """Collects the records. After an error, those that were already read are kept."""
+        """Collects the records of KMS key changes from `later`. After an error, those already read are kept."""
         for page in (change.page for change in later if isinstance(change, BusPage)):
             self._topic = _named(TOPIC, page) or self._topic
             self.batches += [each for each in page.batches if self._topic and each.topic_id == self._topic.id]

@@ -22,7 +22,10 @@ def routes(gateway: Gateway) -> list[Route]:
 
 
 async def samples(process: Process) -> Sequence[Sample]:
-    """Returns the age, which also grows while the service is down. Returns nothing while the backup is off."""
+    """Returns the metric for the age of the backup; nothing while the backup is turned off.
+
+    The age also grows while the backup service is down.
+    """
     chosen = settings.read(process.data_dir)
     if chosen is None:
         return []

@@ -30,7 +30,7 @@ _CHANGE_BYTES = 100
 
 
 class DivergedError(BackupError):
-    """The bus has lost records that the generation has, so a new generation is needed."""
+    """The bus has lost records that are already in the backup, so the backup needs a new full copy."""
 
 
 class Cut(NamedTuple):
@@ -53,7 +53,7 @@ class Collected(NamedTuple):
 
 
 def check_seal(document: file_format.Document) -> None:
-    """Raises BackupError if the root key file would give its keys to whoever can read the store."""
+    """Raises BackupError if the root key file is unprotected: anyone who can read the backup would get its keys."""
     if document.seal.kind == KeyFileSeal.kind:
         raise BackupError(
             "a backup needs a root key with a seal, found an unprotected key file; protect it with: sixfold kms "
@@ -62,7 +62,10 @@ def check_seal(document: file_format.Document) -> None:
 
 
 class Recorder:
-    """Collects changes until they are taken. After an error or a cancelled call, use a new one."""
+    """Collects changes of the bus and the files for the next restore point. `take` returns them.
+
+    After an error or a cancelled call, use a new Recorder.
+    """
 
     def __init__(self, process: Process, vault: Vault, kept: Archive, generation: str, cursor: journal.Cursor) -> None:
         self.generation = generation

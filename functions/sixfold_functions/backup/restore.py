@@ -1,4 +1,4 @@
-"""Opens a backup with the secret of its seal, and restores or verifies it."""
+"""Unlocks a backup with the secret that protects its root key, and restores or verifies the backup."""
 
 from __future__ import annotations
 
@@ -162,7 +162,10 @@ def choose(backup: Backup, at_ms: int | None) -> Plan:
 
 
 def _changes(backup: Backup, point: Point, progress: Progress, first: int = 0) -> Iterator[Change]:
-    """Yields all changes up to `point`. They start at the point `first`, or else at the base of `point`."""
+    """Yields the changes of all restore points up to `point`.
+
+    Starts at the sequence number `first`, by default at the full copy on which `point` builds.
+    """
     first = first or point.base
     for each in backup.archive.points(first, point.sequence):
         for change in backup.archive.changes(each):

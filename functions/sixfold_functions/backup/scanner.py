@@ -30,7 +30,10 @@ _UNSETTLED: Stamp = (0, -2, 0)
 
 
 class Scanner:
-    """Reports changes to `add`. After an error, use a new one."""
+    """Finds changed files in the data folder and passes each change to the callback `add`.
+
+    After an error, use a new Scanner.
+    """
 
     def __init__(self, data_dir: Path, stamps: dict[bytes, Stamp], add: Callable[[Change], None]) -> None:
         """`stamps` describes what the backup has already, by path."""
@@ -49,12 +52,15 @@ class Scanner:
         """The stamp and content of each `inventory.PUBLISHED`, by its repository's inode, which a rename keeps."""
 
     def take_stamps(self) -> dict[bytes, Stamp | None]:
-        """Returns the stamps that changed since the last call; None for a path that is gone."""
+        """Returns inode, size and mtime of each path that changed since the last call; None for a deleted path."""
         taken, self._new_stamps = self._new_stamps, {}
         return taken
 
     def read_published(self) -> None:
-        """Reads each repository's `inventory.PUBLISHED`. The next `scan` reports this content. Raises OSError."""
+        """Reads the file in each git repository that records which pushes have a published event. Raises OSError.
+
+        The next `scan` reports the content that was read now, even if the file changes meanwhile.
+        """
         before, self._published = self._published, {}
         for repository in Path(self._data_dir, "git").glob("*.git"):
             try:

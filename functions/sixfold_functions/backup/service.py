@@ -44,7 +44,7 @@ _log = structlog.get_logger()
 
 
 class _Waiting(NamedTuple):
-    """A stored point that waits for the backups of its volumes."""
+    """A stored restore point that cannot be restored until the volumes' own backups have caught up with it."""
 
     at_ms: int
     cut_ms: int

@@ -42,14 +42,17 @@ class _Announced(NamedTuple):
 
 
 class DurableLsns:
-    """Reads the durable LSN of each volume from its writer's last announcement."""
+    """Reads up to which log sequence number (LSN) each volume is durable, from the last event of its writer."""
 
     def __init__(self, process: Process) -> None:
         self._process = process
         self._last: dict[str, _Announced] = {}
 
     async def read(self, left_out: Iterable[str]) -> dict[str, int]:
-        """Returns the LSNs of the volumes that have records. `left_out` has their topics. Raises BusError."""
+        """Returns the durable log sequence number of each volume that has records. Raises BusError.
+
+        `left_out` names the topics that are not backed up. The volumes' topics are among them.
+        """
         bus = self._process.require_bus()
         topics = [topic for topic in left_out if topic == _DURABLE or topic.startswith(f"{_DURABLE}.")]
         self._last = {topic: self._last.get(topic, _Announced(0, "", 0)) for topic in topics}
@@ -68,7 +71,10 @@ class DurableLsns:
 
 
 def behind(lsns: Mapping[str, int], cut_ms: int, backups: Iterable[VolumeBackup]) -> dict[str, int]:
-    """Returns the volumes whose backup lacks records of a restore point, each with the time at which it ends."""
+    """Returns the volumes whose own backup has not reached a restore point, each with the time at which it ends.
+
+    `lsns` and `cut_ms` are the volumes' log sequence numbers at the restore point, and its time.
+    """
     by_name = {each.volume: each for each in backups}
     found = {}
     for volume, lsn in lsns.items():

@@ -43,7 +43,7 @@ SELECTORS = ("autoScalingGroups", "ec2TagFilters", "ec2TagSet", "onPremisesInsta
 
 
 class Catalog(Documents):
-    """The current entries, with lookups by name."""
+    """The current entries of the deploy catalog, such as applications, groups and instances, with lookups by name."""
 
     def __init__(self) -> None:
         super().__init__()

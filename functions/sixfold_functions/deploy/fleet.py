@@ -69,7 +69,7 @@ def instances_of(known: catalog.Catalog, name: str) -> list[catalog.Document]:
 
 
 async def current(bus: Bus, registry: TypeRegistry) -> list[dict[str, str]]:
-    """Returns the options of the processes of `deploy.agent`: one for each instance on this machine."""
+    """Lists the `deploy.agent` processes that must run, one for each local instance. Returns the options of each."""
     known = await catalog.snapshot(bus, registry)
     launched = [
         name

@@ -352,7 +352,7 @@ def _named_replacements(
 
 
 def _selection_of(targets: plan.Document) -> catalog.Document:
-    """Returns the members of a group that select the same instances as CodeDeploy's `TargetInstances`."""
+    """Converts CodeDeploy's `TargetInstances` to the settings with which a deployment group selects instances."""
     found = {
         "autoScalingGroups": [{"name": each} for each in targets.get("autoScalingGroups", ())],
         "ec2TagFilters": targets.get("tagFilters"),
@@ -362,7 +362,11 @@ def _selection_of(targets: plan.Document) -> catalog.Document:
 
 
 async def _retire(event: RetirementRequested, ctx: Context) -> None:
-    """Switches the group to its new instances, and ends the retired ones unless a group still selects them."""
+    """Removes the instances that a blue/green deployment no longer needs from the load balancer.
+
+    After a success, first makes the group select its new instances. If the event asks for it, also terminates the
+    removed instances that no group selects.
+    """
     retirement = event.retirement
     async with catalog.changing(ctx.process) as known:
         group = known.all("group").get(event.group_id)

@@ -98,7 +98,10 @@ class Limits:
 
 
 class Target(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
-    """Progress of an instance in the current phase. Positions are indexes in the phase's lifecycle events."""
+    """Progress of one instance in the current phase of a deployment.
+
+    A position is an index in the phase's list of lifecycle events.
+    """
 
     first: int
     """Position at which its current command began."""
@@ -174,7 +177,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
         return min(filter(None, times), default=0)
 
     def events(self, group_id: str, now_ms: int) -> list[Event]:
-        """Returns the events that publish its state."""
+        """Returns the events that announce the deployment's current state."""
         fields = msgspec.structs.asdict(self.spec)
         del fields["only"]
         changed = DeploymentChanged(
@@ -219,7 +222,10 @@ class Group(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AgentCommand(NamedTuple):
-    """Effect: tell the agent of `instance` to run `events`. Without events, it ends its work for the deployment."""
+    """A decision to send a command to the agent of `instance`: run the lifecycle events `events`.
+
+    If `events` is empty, the agent ends its work for the deployment.
+    """
 
     spec: DeploymentSpec
     instance: str
@@ -229,7 +235,7 @@ class AgentCommand(NamedTuple):
 
 
 class Timer(NamedTuple):
-    """Effect: set the group's timer, or cancel it if `due_ms` is 0."""
+    """A decision to set the deployment group's timer to `due_ms`, or to cancel the timer if `due_ms` is 0."""
 
     due_ms: int
 

@@ -112,7 +112,10 @@ def balancers_of(group: Document) -> list[str]:
 
 
 def outline(settings: Document, spec: DeploymentSpec, config: Document) -> Plan:
-    """Returns a plan without phases. Raises CannotBeginError if traffic control lacks a single load balancer."""
+    """Returns a plan that has the load balancer, alarms and rollback settings, but no phases yet.
+
+    Raises CannotBeginError if the deployment controls traffic and the group does not have exactly one load balancer.
+    """
     balancer = ""
     if settings.get("deploymentStyle", {}).get("deploymentOption") == "WITH_TRAFFIC_CONTROL":
         names = balancers_of(settings)
@@ -134,7 +137,7 @@ def outline(settings: Document, spec: DeploymentSpec, config: Document) -> Plan:
 
 
 def in_place(plan: Plan, settings: Document, spec: DeploymentSpec, config: Document, zones: Mapping[str, str]) -> Plan:
-    """Adds the phases of an in-place deployment to an outline. `zones` has the zone of each instance of the group.
+    """Adds the phases of an in-place deployment to `plan`. `zones` has the zone of each instance of the group.
 
     Raises CannotBeginError if the configuration lets no instance go out of service.
     """
@@ -186,7 +189,10 @@ def _by_zone(whole: Phase, zonal: Document, zones: Mapping[str, str]) -> list[Ph
 def blue_green(
     plan: Plan, settings: Document, config: Document, blue: Sequence[str], green: Sequence[str], selection: Document
 ) -> Plan:
-    """Adds the phases of a blue/green deployment to an outline. `selection` is the group's selector for `green`."""
+    """Adds the phases of a blue/green deployment to `plan`. `blue` are the old instances, `green` the new ones.
+
+    `selection` has the settings with which the group selects the new instances after a success.
+    """
     given, extras = settings.get("blueGreenDeploymentConfiguration", {}), _extras(settings)
     ready, old = given.get("deploymentReadyOption", {}), given.get("terminateBlueInstancesOnDeploymentSuccess", {})
     new = Phase(instances=list(green), failures_max=_failures_max(settings, down_max(config, len(green)), len(green)))

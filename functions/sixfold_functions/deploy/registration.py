@@ -37,7 +37,10 @@ def credential_of(data_dir: Path, instance: str, fleet: str = "", address: str =
 
 
 def local_credential(data_dir: Path, instance: str) -> Path:
-    """Like `credential_of`, for an instance on this machine. A new one is in the fleet `production`."""
+    """Creates the credential of an instance on this machine if it has none. Returns the path of its token file.
+
+    A new instance is in the fleet `production`.
+    """
     fleet = "" if credentials.find(data_dir, kind=KIND, name=instance) else FLEET
     return credential_of(data_dir, instance, fleet, loopback_address(data_dir, instance))
 

@@ -260,7 +260,7 @@ class _Decision:
         return True
 
     def _end_wait(self) -> bool:
-        """Ends the preparation or the phase's wait if its time is over. Returns whether it has ended."""
+        """Ends the wait for the plan, or the wait after a phase, if its time is over. Returns whether it did."""
         deployment = self.running
         if self.now_ms < deployment.wait_until_ms or (deployment.paused and deployment.plan):
             return False
@@ -396,7 +396,7 @@ class _Decision:
         self._end(status, code, reason + self._roll_back(wanted=wanted))
 
     def _withdraw_block(self, instance: str) -> None:
-        """Leaves a healthy instance in the traffic if the deployment ends while it is being taken out."""
+        """Cancels the removal of a healthy instance from the load balancer, because the deployment ends early."""
         blocking = self.running.current_phase.events[self.running.targets[instance].position] == "BlockTraffic"
         if blocking and not self.plan.labels and instance not in self.group.unhealthy:
             self.effects.append(TrafficChangeRequested(balancer=self.plan.balancer, instance=instance, action="allow"))

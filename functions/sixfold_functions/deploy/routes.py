@@ -87,7 +87,7 @@ class _Agents:
         return Response(msgspec.json.encode(messages.Commands(found, role)), media_type="application/json")
 
     async def _note(self, agent: Principal, *, first: bool) -> None:
-        """Enrols the instance and publishes AgentSeen, at an agent's first poll and then once a minute."""
+        """Records that the instance has an agent and publishes AgentSeen: at the first poll, then once a minute."""
         now_s = self._process.clock.monotonic()
         if not first and now_s - self._seen.get(agent.name, float("-inf")) < SEEN_EVERY_S:
             return

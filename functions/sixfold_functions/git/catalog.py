@@ -28,7 +28,7 @@ REPOSITORY = "repository"
 
 
 class Catalog(Documents):
-    """The current entries."""
+    """The current entries of the git catalog: settings of repositories, and the data of code review."""
 
     def repository(self, repository_id: str) -> Document:
         """Returns the settings of a repository; empty if it has the defaults."""

@@ -64,10 +64,10 @@ class BatchProcessor(Processor):
             self._fail_batch(lane, taken, attempt, error, now)
 
     def _next_chunk(self, lane: queues.RecordQueue, *, alone: bool) -> tuple[int, int]:
-        """Number of records in the next batch, and number of its attempt.
+        """Returns the number of records in the next batch, and the batch's attempt number.
 
-        Records that failed together before a restart are retried together. If one of them may have ended the process
-        and `bisect` is set, each is tried alone.
+        Records that failed together before a restart are retried together. `alone` means that one of them may have
+        crashed the process. If the function's batch option `bisect` is also set, each batch has one record.
         """
         assert self._function.batch is not None
         count, attempt = lane.chunks.popleft() if lane.chunks else (self._function.batch.size, 1)
@@ -84,7 +84,7 @@ class BatchProcessor(Processor):
     def _begun(self, items: list[queues.Item], attempt: int) -> list[queues.Item]:
         """Returns the `items` that this worker may still handle, and marks them as begun.
 
-        While the worker stops or releases a partition, these are only records that precede an already begun one.
+        If the worker is stopping or releasing the partition, it may handle a record only if a later one has begun.
         """
         stopped, begun = self.stopped(), []
         for item in items:
@@ -98,7 +98,7 @@ class BatchProcessor(Processor):
         return begun
 
     async def _found(self, items: Sequence[queues.Item]) -> list[Event | Exception | SkipReason]:
-        """For each record: the decoded event, the reason to skip it, or the error.
+        """Decodes the records in `items`. Returns for each one its event, the reason to skip it, or the error.
 
         A TemporaryError means that the record may be decodable later.
         """

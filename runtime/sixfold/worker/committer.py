@@ -111,7 +111,7 @@ class Committer:
             self._go.set()
 
     def count(self, records: int) -> None:
-        """Reports `records` more finished records of partitions that were already added."""
+        """Counts `records` more finished records. Their partitions must have been reported with `add`."""
         self.unsettled += records
         if self.unsettled >= self.limits.linger_records:
             self._go.set()
@@ -140,7 +140,7 @@ class Committer:
         return any(each.owned for each in self._refused)
 
     async def flush(self, partitions: Collection[Partition]) -> None:
-        """Waits until everything of `partitions` is committed, except what the bus rejects."""
+        """Waits until all results of `partitions` are committed, except those that the bus rejects."""
         states = {partition.state for partition in partitions}
         while any(share.owner in states for share in self._sending) or any(
             each in self._dirty and each.dirty for each in states
@@ -190,8 +190,8 @@ class Committer:
     async def _settle_apart(self) -> None:
         """Commits the pending results with one transaction for each partition number, concurrently.
 
-        Kafka fences a transaction only by its producer, and a new owner fences the producer of the partitions that it
-        takes over. One transaction for several numbers could therefore be committed although one of them was revoked.
+        Kafka can fence (reject) only all transactions of a producer. A partition's new owner fences only the producer
+        for that partition number. So a transaction for several numbers could commit although one of them was revoked.
         """
         by_owner: dict[PartitionState, list[CommitBatch]] = {}
         for share in self._sending:
@@ -287,7 +287,7 @@ class Committer:
                 return
 
     def _queued(self, share: CommitBatch) -> bool:
-        """Queues the results `share` behind rejected results of the same partition, if any. Returns whether it did."""
+        """If earlier results of the same partition were rejected, queues `share` behind them and returns True."""
         before = self._refused.get(share.owner)
         if before is not None:
             before.append(share)

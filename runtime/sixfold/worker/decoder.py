@@ -124,7 +124,10 @@ class EventDecoder:
         return next((each.encode() for each in types if classes[each].__name__ == name), name.encode())
 
     def _chosen(self, cls: type[Event], record: Record, value: bytes) -> Event | SkipReason:
-        """The event if it passes the filter and, for schedule events, belongs to this function."""
+        """Returns the decoded event, or the reason to skip it: the filter rejects it, or it is for another function.
+
+        Only a schedule event can be for another function.
+        """
         decoded: list[Event] = []
 
         def decode() -> Event:

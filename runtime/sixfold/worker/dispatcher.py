@@ -160,7 +160,7 @@ class Dispatcher:
         self._waits.skip_refused()
 
     def _strand(self, lane: queues.RecordQueue) -> None:
-        """Lets partitions be released without waiting for their records in `lane`, a queue that waits for a retry."""
+        """Stops the release of partitions from waiting for `lane`, a queue whose records wait for a retry."""
         for _, partition in lane.items:
             if not partition.accepting:
                 partition.abandon_gap()
@@ -274,9 +274,9 @@ class Dispatcher:
                 await asyncio.sleep(0)
 
     async def _handle_alone(self, runner: executor.WorkerSlot, lane: queues.RecordQueue) -> None:
-        """Handles the first record of `lane` while no other record is handled.
+        """Handles the first record of `lane`, which may have crashed the previous process, while no other one runs.
 
-        First, the number of its attempts is stored. If the process dies again, this record must be the cause.
+        The record's attempt count is committed first. If the process dies again, this record must be the cause.
         """
         async with self._alone:
             while any(each.partitions for each in self._runners if each is not runner):

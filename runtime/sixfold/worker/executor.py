@@ -250,9 +250,10 @@ class ChildProcess(asyncio.SubprocessProtocol):
     pid: int
 
     def __init__(self, name: str, printed: Callable[[int, bytes], None] | None = None) -> None:
-        """`name` is used in errors.
+        """Prepares a child process, without starting it. `name` is used in error messages.
 
-        `printed` gets the output by descriptor (1 or 2); without it, the child inherits ours.
+        `printed` is called with a file descriptor (1 or 2) and the bytes that the child wrote to it. Without
+        `printed`, the child writes to the parent's standard output and standard error.
         """
         self._name = name
         self._printed = printed
@@ -462,7 +463,7 @@ class WorkerSlot:
 def in_thread(handler: Callable[[Any, Any], Any], event: Any, context: Any) -> Any:
     """Calls a sync handler.
 
-    Converts StopIteration, which a future cannot hold; asyncio would wait forever.
+    Raises RuntimeError in place of StopIteration. A future cannot hold StopIteration, so asyncio would wait forever.
     """
     try:
         return handler(event, context)

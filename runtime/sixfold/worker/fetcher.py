@@ -48,7 +48,10 @@ class FetchLock:
 
 
 class TransactionLog:
-    """Logs records that wait for an open transaction: after `TRANSACTION_S`, then at doubling intervals."""
+    """Logs a warning when records cannot be read because a transaction in their partition is still open.
+
+    The first warning comes after `TRANSACTION_S`, and the next ones each time the wait has doubled.
+    """
 
     def __init__(self, function: str) -> None:
         self._function = function
@@ -176,9 +179,9 @@ class Fetcher:
         return count >= limit
 
     def _look(self, held: frozenset[TopicPartition], now_s: float) -> bool:
-        """Checks partitions without new records, whose read positions may have advanced anyway.
+        """Updates the read positions of the partitions `held`. A position can advance even if no record was fetched.
 
-        Returns whether records wait for an open transaction.
+        Returns whether records cannot be read yet because a transaction is still open.
         """
         for tp, partition in self.partitions.items():
             if tp in held and partition.accepting:

@@ -137,7 +137,7 @@ class OffsetTracker:
 
     @property
     def span(self) -> int:
-        """Number of begun records from `position` on. After a crash, they would be delivered again."""
+        """Number of begun records at or after the offset that may be committed. A crash would deliver them again."""
         return len(self._begun)
 
     @property
@@ -147,7 +147,7 @@ class OffsetTracker:
 
     @property
     def gapped(self) -> bool:
-        """Whether records above an unfinished one are finished."""
+        """Whether a record is finished although an earlier record is not."""
         return bool(self._finished)
 
     def ranges(self) -> Iterator[tuple[int, int]]:
@@ -206,7 +206,7 @@ class OffsetTracker:
 
 @dataclass(slots=True, eq=False)
 class CommitBatch:
-    """Results that are committed together, and the offsets to commit, of partitions with the same number."""
+    """Outputs, table rows and offsets that are committed together. All come from one partition number."""
 
     owner: PartitionState
     outputs: list[NewRecord] = field(default_factory=list)
@@ -510,8 +510,8 @@ class Partition:
     def fills_gap(self, record: Record, attempt: int) -> bool:
         """Whether to handle `record` although its partition is being released.
 
-        True if a later record was already begun, which the next owner would otherwise repeat. A retry (`attempt` above
-        1) is not handled, and ends this exception for the whole partition.
+        True if a later record was already begun, because the next owner would otherwise repeat that later record.
+        A retry (`attempt` above 1) returns False, and so do all later calls for this partition.
         """
         if attempt > 1:
             self.abandon_gap()

@@ -189,7 +189,7 @@ class Processor(abc.ABC):
     async def _interrupted(
         self, runner: WorkerSlot, error: BaseException | None, first: Context | None
     ) -> BaseException | None:
-        """The result of an attempt that was cancelled: its error, or None if the handler returned anyway."""
+        """Returns the error with which a call of the handler was cancelled; None if the handler returned anyway."""
         reason = runner.take_interrupt()
         if error is not None and first is not None and isinstance(reason, retry.AttemptTimeoutError):
             await self._caller.outlast(runner, first)
@@ -275,7 +275,10 @@ class Processor(abc.ABC):
         return True
 
     def _defer(self, item: queues.Item, attempt: int, wait_s: float, error: BaseException) -> None:
-        """Stores the record as a timer for its next attempt. If too large, it becomes a dead letter."""
+        """Stores a failed record in a timer, which publishes it to the retry topic after `wait_s`.
+
+        A record that is too large for a timer goes to the dead-letter topic instead.
+        """
         record, partition = item
         original = self._original(record)
         due_ms = clocks.now_ms(self._process.clock) + round(wait_s * 1000)
@@ -299,7 +302,7 @@ class Processor(abc.ABC):
     def _returned(self, record: Record) -> retry.RetriedRecord:
         """Returns the original record, the attempt number and the redrive count of a record from the retry topic.
 
-        Any other record is its own original, in attempt 1.
+        A record from any other topic is returned unchanged, with attempt number 1.
         """
         return retry.read(record) if record.topic == self._retry_topic else retry.RetriedRecord(record, 1)
 

@@ -57,7 +57,7 @@ class RecordQueue:
 
     @property
     def begins_with_suspect(self) -> bool:
-        """Whether a process died while it handled the first record."""
+        """Whether an earlier process died while it was handling the record that is now first in this queue."""
         if not self.items:
             return False
         record, partition = self.items[0]
@@ -81,10 +81,10 @@ class QueueSet:
         *,
         tables: bool = False,
     ) -> None:
-        """With `tables`, partitions with the same number share a queue, because they share the rows.
+        """Creates empty queues. Set `tables` if the function has tables.
 
-        `gather` is called when a queue starts to fill a batch, `full` when the batch is complete before its window
-        ends.
+        Then partitions with the same number share a queue, because they share table rows. `gather` is called when a
+        queue starts to fill a batch. `full` is called when the batch is complete before its time window ends.
         """
         self._ordering = ordering
         self._batch = batch
@@ -271,7 +271,7 @@ class DelayedQueues:
         task.cancel()
 
     def skip_refused(self) -> None:
-        """Ends the delay of each queue that is empty, or whose first record's partition the worker gives up."""
+        """Ends the delay of each queue that is empty, or that starts with a record of a partition being released."""
         for lane, (_, task) in list(self._waits.items()):
             if not lane.items or not lane.items[0][1].accepting:
                 task.cancel()

@@ -72,7 +72,7 @@ def name_of(record: Record) -> str:
 def read(record: Record) -> RetriedRecord:
     """Restores the original record from a record of the retry topic.
 
-    A record that was not published by `to_retry_record` is its own original.
+    A record without the headers that `to_retry_record` adds is returned unchanged, with attempt number 1.
     """
     found = {name: value for name, value in record.headers if name.startswith(PREFIX) and value is not None}
     headers = [(name, value) for name, value in record.headers if not name.startswith(PREFIX)]

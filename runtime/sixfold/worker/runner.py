@@ -124,10 +124,10 @@ INTERPRETER_S = 45.0
 
 
 class LoopMonitor:
-    """Logs handlers that block the event loop, and ends the process after their time limit.
+    """Logs handlers that block the event loop, and ends the process if such a handler exceeds its time limit.
 
-    Nothing else can end the attempt: `Dispatcher` cancels attempts in the event loop, which is blocked. The next
-    process counts the attempt (`journal.py`).
+    There is no other way to stop that handler: `Dispatcher` needs the event loop to cancel it. The next process counts
+    the call as a failed attempt (`journal.py`).
     """
 
     def __init__(self, runs: Collection[FunctionRunner]) -> None:
@@ -458,7 +458,10 @@ class FunctionRunner:
                 await _sleep(clock.sleep(wait_s), stopping)
 
     def _made_since(self, topics: Sequence[str]) -> Sequence[str]:
-        """Those of `topics` that were created after the function started, if it starts at the latest offset."""
+        """Returns the `topics` that were created after the function started.
+
+        Returns none unless the function starts to read at the latest offset.
+        """
         if self.function.start.at != "latest" or self._existing is None:
             return ()
         return [name for name in topics if name not in self._existing]

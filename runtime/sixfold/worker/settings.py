@@ -35,7 +35,7 @@ class DrainTimeouts(NamedTuple):
 
     @classmethod
     def within(cls, handlers_s: float) -> DrainTimeouts:
-        """The timeouts of all steps if running handlers get `handlers_s`."""
+        """Returns the timeouts of all steps, derived from `handlers_s`, the time for running handlers to finish."""
         return cls(handlers_s, handlers_s / 10, handlers_s / 10 + 1)
 
 

@@ -260,7 +260,7 @@ class Worker:
             await self._handling.gone()
 
     async def _outdated(self) -> None:
-        """Returns once the worker must read other topics: new ones match, or its retry topic is in use."""
+        """Waits until the function must read other topics: its patterns match others, or its retry topic appears."""
         while True:
             # All functions of the process do this at the same moment, so that they can share the response.
             await self._bus_clock.sleep(clocks.until_tick_s(self._bus_clock.monotonic(), self._limits.topics_s))

@@ -61,7 +61,10 @@ class Connection:
             ) from error
 
     def commands(self, after: int, wait_s: float) -> tuple[list[dict[str, Any]], bool]:
-        """Returns the envelopes after offset `after`, and whether the instance has a role. Waits up to `wait_s`."""
+        """Returns the signed commands after offset `after`, and whether the instance has an IAM role.
+
+        Waits up to `wait_s` for a command.
+        """
         path = f"/deploy/agents/{self._settings.instance}/commands?after={after}&wait={wait_s:g}"
         with self._request("GET", path, wait_s=wait_s) as response:
             body = _read(response, RESPONSE_BYTES_MAX)

@@ -221,9 +221,9 @@ def install(folder: Folder, group_id: str, spec: AppSpec, archive: Path) -> Plan
 
 
 def undo(folder: Folder, group_id: str) -> None:
-    """Removes all paths in the manifest, newest first. Folders are kept if they are not empty.
+    """Removes the files and folders that the group's last Install created, newest first.
 
-    Does nothing if there is no manifest.
+    Keeps folders that are not empty. Does nothing if there is no cleanup manifest, the file that lists these paths.
     """
     manifest = folder.cleanup(group_id)
     try:

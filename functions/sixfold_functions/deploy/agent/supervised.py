@@ -54,7 +54,7 @@ def main(words: list[str]) -> int:
 
 
 def _create_key(data_dir: Path) -> None:
-    """Creates the system's key pair if it is missing. A child process does it, or this one would grow by 2 MB."""
+    """Creates the system's key pair if it is missing. Uses a child process, which saves 2 MB in this process."""
     if not (data_dir / "deploy" / signed_command.PUBLIC_NAME).exists():
         if (pid := os.fork()) == 0:
             try:

@@ -326,7 +326,10 @@ async def _skip_wait(request: Request) -> Result:
 
 
 async def _end_wait(request: Request, status: str, signal: str, code: str) -> Result:
-    """Sends `signal` to a blue/green deployment. Raises AwsError with `code` if it is running in another status."""
+    """Ends a wait of a blue/green deployment by sending it `signal`.
+
+    Raises AwsError with `code` if the deployment is running but its status is not `status`.
+    """
     deployment = await _deployment(request)
     name = f"deployment {deployment.deployment_id}"
     if not _is_blue_green(request, deployment):

@@ -227,7 +227,10 @@ def _check_supported(given: Document, platform: str) -> None:
 
 
 def _choose_tag_filters(given: Document, group: Document) -> None:
-    """Checks the given tag filters. In `group`, a new list of filters replaces the tag set, and the other way round."""
+    """Validates the tag filters in the request `given`, and removes from `group` the setting that they replace.
+
+    A group has either a list of tag filters or a tag set, so a new one of either kind removes the other.
+    """
     for plain, nested, told, name, code in _TAG_MEMBERS:
         filters, lists = given.get(plain, []), given.get(nested, {}).get(f"{nested}List", [])
         if filters and lists:

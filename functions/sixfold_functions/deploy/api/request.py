@@ -50,7 +50,10 @@ class Locks:
 
 
 class Request(iam.ApiCall):
-    """One call. An operation calls `allow` before it reveals anything, and `commit` before it changes anything."""
+    """One call of the API, with the catalog and the permission checks that its operation needs.
+
+    An operation must call `allow` before it reveals anything, and `commit` before it changes anything.
+    """
 
     def __init__(self, process: Process, call: Call, recorder: iam.Recorder, known: Catalog, locks: Locks) -> None:
         super().__init__(process, call, recorder)

@@ -32,7 +32,10 @@ _NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
 
 def checked(given: Document) -> Document:
-    """Returns a `RevisionLocation` with only the member of its type. Raises AwsError if it is incomplete."""
+    """Validates a `RevisionLocation`. Returns a copy with only `revisionType` and the field for that type.
+
+    Raises AwsError if it is incomplete.
+    """
     kind = given.get("revisionType", "")
     if kind not in _MEMBERS:
         raise AwsError("InvalidRevisionException", f"The revision needs a revisionType: {', '.join(_MEMBERS)}")

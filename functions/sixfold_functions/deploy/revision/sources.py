@@ -113,7 +113,7 @@ def environment_of(location: str) -> dict[str, str]:
 
 
 def _open_valid(_process: Process) -> dict[tuple[str, str], None]:
-    """Returns the digests and AppSpec names that were found valid, oldest first."""
+    """Creates an empty cache for the (artifact digest, AppSpec name) pairs that passed validation, oldest first."""
     return {}
 
 

@@ -145,7 +145,10 @@ def check_of(name: str) -> TrafficChangeRequested:
 
 
 def requests_after(change: DeployCatalogChanged, known: catalog.Catalog) -> list[TrafficChangeRequested]:
-    """Returns the requests after a catalog change: a deleted instance is removed, and a changed balancer is checked."""
+    """Returns the requests for `deploy.traffic` that a change of the catalog causes.
+
+    A deleted instance is removed from all load balancers. A changed load balancer is checked.
+    """
     kind, _, name = change.entry.partition("/")
     if kind == "instance" and not change.document:
         return [TrafficChangeRequested(balancer=each, instance=name, action="remove") for each in known.all("balancer")]

@@ -72,7 +72,10 @@ async def traffic(event: TrafficChangeRequested, ctx: Context) -> None:
 async def _check(
     balancer: Balancer, pool: Pool, known: catalog.Catalog, ctx: Context
 ) -> tuple[Pool, list[DeploymentStepReported], bool]:
-    """Advances all changes. Returns the new state, the reports, and whether HAProxy was found in the wanted state."""
+    """Takes the next step of each traffic change in progress, and sends the necessary commands to HAProxy.
+
+    Returns the new state, the reports on ended changes, and whether HAProxy was already in the wanted state.
+    """
     facts = await _ask_instances(balancer, pool, known, ctx.clock)
     try:
         async with contextlib.AsyncExitStack() as stack:
@@ -94,7 +97,7 @@ async def _check(
 
 
 async def _ask_instances(balancer: Balancer, pool: Pool, known: catalog.Catalog, clock: clocks.Clock) -> Facts:
-    """Looks up the addresses of the instances that have a change, and checks the health of those that wait for it."""
+    """Looks up the address of each instance with a traffic change. Checks the health of those waiting for traffic."""
     addresses, unhealthy = dict[str, str](), dict[str, str]()
     turns = asyncio.Semaphore(PROBES_MAX)
 
@@ -130,7 +133,7 @@ async def _probe(address: str, balancer: Balancer) -> str:
 
 
 async def _ask_haproxy(balancer: Balancer, pool: Pool, facts: Facts, ctx: Context) -> tuple[Pool, Facts]:
-    """Adds HAProxy's servers to the facts, and notes its processes in the pool."""
+    """Reads HAProxy's state. Returns `pool` with HAProxy's process ids, and `facts` with its servers or the error."""
     try:
         pid, live = await balancer.read(ctx.data_dir)
     except haproxy.HAProxyError as error:

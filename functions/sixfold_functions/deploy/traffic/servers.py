@@ -93,7 +93,7 @@ class Pool(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Facts(NamedTuple):
-    """What a check has found."""
+    """What one check of a load balancer found: the instances' addresses and health, and HAProxy's servers."""
 
     now_ms: int
     drain_s: float
@@ -111,7 +111,10 @@ class Facts(NamedTuple):
 
 
 def request(pool: Pool, wanted: TrafficChangeRequested, now_ms: int) -> tuple[Pool, list[DeploymentStepReported]]:
-    """Records a request. Returns the new state, and the reports on requests that end because of it."""
+    """Records a requested traffic change in `pool`. Returns the new state, and the reports on failed changes.
+
+    A change fails here if its instance name is invalid, or if the new change replaces it.
+    """
     name, change = wanted.instance, Change(request=wanted, started_at_ms=now_ms)
     if not NAME.fullmatch(name):
         problem = f"HAProxy cannot have a server {name[:120]!r}; expected a name of letters, digits and . _ -"
@@ -150,7 +153,7 @@ def report(change: Change, now_ms: int, status: str, message: str) -> list[Deplo
 
 
 class _Next(NamedTuple):
-    """The next state of a server. With a `status`, its change has ended."""
+    """The next state of a server. If `status` is not empty, the server's traffic change has ended with that status."""
 
     server: Server
     status: str = ""

@@ -37,7 +37,10 @@ _PR_SET_PDEATHSIG = 1
 
 
 async def current(bus: Bus, registry: TypeRegistry) -> list[dict[str, str]]:
-    """Returns the options of the service's processes: one for each load balancer whose HAProxy Sixfold runs."""
+    """Lists the `deploy.balancer` processes that must run, one for each HAProxy that Sixfold manages.
+
+    Returns the options of each process.
+    """
     known = await catalog.snapshot(bus, registry)
     return [{"name": name} for name, each in known.all("balancer").items() if not each.get("socket")]
 

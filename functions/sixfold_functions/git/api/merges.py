@@ -98,7 +98,10 @@ def _settings(request: Request) -> tuple[str, str]:
 
 
 def _resolve(request: Request, objects: ObjectDatabase, result: Merge) -> None:
-    """Applies the call's resolutions, then its strategy to the other conflicts. Raises AwsError if one is left."""
+    """Resolves merge conflicts: first with the call's `conflictResolution`, then the rest with the call's strategy.
+
+    Raises AwsError if a conflict remains.
+    """
     resolution, keep_folder = request.given.get("conflictResolution", {}), request.given.get("keepEmptyFolders", False)
     replaced, deleted, modes = (
         [(path_of(each["filePath"]), each) for each in resolution.get(member, ())]

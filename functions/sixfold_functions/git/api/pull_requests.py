@@ -44,9 +44,10 @@ def actor_of(request: Request) -> Actor:
 
 
 async def owner_of(request: Request, entry: Document | None, what: str, *, ref: str = "") -> Repository | None:
-    """Returns the repository of a catalog entry if the caller is allowed; None if entry or repository is missing.
+    """Checks the caller's permission for the repository to which `entry` belongs, and returns that repository.
 
-    A refusal shows neither whether the entry exists nor the name of its repository.
+    Returns None if the entry or the repository is missing. The error for a denied call reveals neither whether the
+    entry exists nor the name of its repository.
     """
     name = "*"
     if entry is not None:
@@ -115,7 +116,8 @@ async def save(request: Request, pull: PullRequest, *more: Change, **noted: str)
 def retried(request: Request, entries: Iterable[Document]) -> tuple[Document | None, str]:
     """Detects a repeated call by its `clientRequestToken`.
 
-    Returns the entry that an earlier attempt created (or None), and the value of `attempt` for a new entry.
+    Returns the entry that an earlier call with this token created (or None), and a hash of this call. Store the hash
+    in the field `attempt` of a new entry.
     """
     token = request.given.get("clientRequestToken", str(uuid.uuid4()))
     if not 1 <= len(token) <= 256:

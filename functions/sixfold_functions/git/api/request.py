@@ -63,7 +63,10 @@ class Repository(NamedTuple):
 
 
 class Request(iam.ApiCall):
-    """One call. An operation calls `repository` or `allow` before it reveals anything."""
+    """One call of CodeCommit's API, with access to the repositories and the permission checks.
+
+    An operation must check the permission with `repository` or `allow` before it reveals anything.
+    """
 
     def __init__(self, shared: Shared, call: Call, known: Catalog) -> None:
         super().__init__(shared.gateway.process, call, shared.recorder)
@@ -73,7 +76,10 @@ class Request(iam.ApiCall):
         self._threads = shared.threads
 
     def is_recorded(self, member: str) -> bool:
-        """Contents of files, comments and triggers stay out of the audit trail."""
+        """Returns whether the audit trail records the parameter `member`.
+
+        It does not record the contents of files, comments and triggers.
+        """
         return member not in _UNRECORDED and super().is_recorded(member)
 
     def arn(self, name: str) -> str:
@@ -101,7 +107,10 @@ class Request(iam.ApiCall):
         return found
 
     async def repository(self, name: str = "", *, action: str = "", ref: str = "") -> Repository:
-        """Like `allow_repository`, by default for `repositoryName`. Raises AwsError if it does not exist."""
+        """Checks the permission for a repository and returns it. Raises AwsError if it does not exist.
+
+        `name` defaults to the call's parameter `repositoryName`.
+        """
         name = name or self.given["repositoryName"]
         found = await self.allow_repository(name, action=action, ref=ref)
         if found is None:
@@ -130,18 +139,21 @@ class Request(iam.ApiCall):
     # Changes. The audit record is written first, so every change has one.
 
     async def commit(self, *changes: catalog.Change, **noted: str) -> None:
-        """Records the call with `noted`, then stores `changes` in the catalog."""
+        """Records the call and the details `noted` in the audit trail, then stores `changes` in the catalog."""
         await self.record(noted=noted)
         await catalog.STORE.write(self.process, *changes)
 
     async def change_settings(self, repository: Repository, **settings: object) -> Repository:
-        """Records the call, then changes settings of a repository. Returns it with them."""
+        """Records the call in the audit trail, then changes a repository's settings. Returns the updated repository."""
         document = {**repository.settings, **settings, "lastModifiedDate": self.now_s}
         await self.commit((catalog.REPOSITORY, repository.id, document))
         return repository._replace(settings=document)
 
     async def check_move(self, repository: Repository, ref: str, change: protection.Change) -> None:
-        """Raises RefusedError if `move` would. Call it first, so that a refused change stores no objects."""
+        """Raises RefusedError if `move` would refuse this change, for example because `ref` is protected.
+
+        Call it before storing git objects, so that a refused change stores none.
+        """
         await refs.check(self.process, self.call.principal, repository.name, ref, change)
 
     async def move(
