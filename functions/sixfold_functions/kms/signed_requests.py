@@ -94,7 +94,7 @@ def prove(secret: str, request: KeyRequested, answer: KeyReplied) -> bytes:
 
 
 def proven(secret: str, request: KeyRequested, answer: KeyReplied) -> KeyReplied:
-    """Returns `answer` with its signature."""
+    """Returns a copy of the reply `answer` that is signed with `secret`, as a reply to `request`."""
     return msgspec.structs.replace(answer, proof=prove(secret, request, answer))
 
 

@@ -45,7 +45,7 @@ class Election:
         self._preferred, self._preferred_until = "", 0
 
     def hear(self, report: DatabaseServerReported) -> None:
-        """Applies the next report on the topic."""
+        """Updates the known state of the servers, and which of them leads, from one server's status report."""
         self._now += report.server == self.name
         self._heard[report.server], self.reports[report.server] = self._now, report
         self._heard = {server: at for server, at in self._heard.items() if self._now - at <= self._patience}

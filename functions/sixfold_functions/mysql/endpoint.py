@@ -42,7 +42,10 @@ class Routes:
         self._epoch = 0
 
     def hear(self, report: DatabaseServerReported, now_s: float) -> None:
-        """Applies a report. Routes expire only when a report arrives, so all of them stay while the bus is down."""
+        """Stores a server's status report, and forgets the servers that have been silent too long, except the primary.
+
+        Servers are forgotten only here, so all routes stay while the bus is down.
+        """
         self._reports[report.server] = report, now_s
         self._epoch = max(self._epoch, report.epoch)
         self._reports = {
@@ -103,7 +106,7 @@ class _Side(asyncio.Protocol):
 
 
 class Endpoint:
-    """The addresses of `database` at `host`."""
+    """A TCP proxy that listens on the three ports of `database` at `host`, and forwards connections to its servers."""
 
     def __init__(self, process: Process, database: DatabaseDefined, host: str) -> None:
         self._process = process

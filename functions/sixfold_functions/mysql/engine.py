@@ -148,7 +148,10 @@ class Engine:
 
     @contextlib.contextmanager
     def replacing(self) -> Iterator[Path]:
-        """Yields an empty folder that becomes the data directory at the end. The old one stays as `discarded`."""
+        """Yields an empty folder that replaces MariaDB's data directory when the `with` block ends.
+
+        The old data directory is moved to the path `self.discarded`.
+        """
         draft = self.folder / "draft"
         private_files.make_folder(self.folder)
         shutil.rmtree(draft, ignore_errors=True)
@@ -259,11 +262,15 @@ class Engine:
         raise self._failed(f"MariaDB ended with code {await self._process.wait()}")
 
     async def kill(self) -> None:
-        """Kills the server. Waiting commits get no answer, and the next start removes them."""
+        """Kills the server. Commits that wait for an acknowledgement get no answer; the next start rolls them back."""
         await self._end(signal.SIGKILL)
 
     async def stop(self) -> None:
-        """Shuts the server down and syncs its files. Call it only if no commit waits: a shutdown keeps such commits."""
+        """Shuts the server down cleanly, and syncs its files to disk.
+
+        Call it only if no commit waits for an acknowledgement. A clean shutdown keeps such a commit, although it may
+        not be durable in the volume.
+        """
         if await self._end(signal.SIGTERM) == 0:
             await asyncio.to_thread(_sync, self.data)
             self._running.unlink(missing_ok=True)
@@ -308,7 +315,10 @@ class Engine:
         return binlog.parse_gtid(status["Gtid_Slave_Pos"])
 
     async def reach(self, gtid: Gtid) -> None:
-        """Waits until the replica has applied `gtid`, then stops replication. Raises PositionError if it is past it."""
+        """Waits until this replica has applied the transaction `gtid`, then stops replication.
+
+        Raises PositionError if the replica is already past `gtid`.
+        """
         while (found := await self.applied()).sequence < gtid.sequence:
             if await self.admin.values(f"SELECT MASTER_GTID_WAIT('{gtid}', 1)") != ["0"]:
                 await self._unblock()

@@ -38,7 +38,7 @@ class Keys:
         self._data_key = data_key
 
     def derive(self, purpose: str, salt: bytes = b"") -> bytes:
-        """Returns the 32 bytes for `purpose` and `salt`."""
+        """Derives a 32-byte key for `purpose` and `salt` from the database's data key."""
         return HKDFExpand(hashes.SHA256(), 32, purpose.encode() + b"\0" + salt).derive(self._data_key)
 
     def password(self, user: str) -> str:
@@ -122,7 +122,7 @@ def memory_file(content: bytes) -> Iterator[int]:
 
 
 def provider(process: Process, origin: str) -> volumes.KeyProvider:
-    """Returns the provider of the data key of the database `origin`. It uses the same IAM role as volumes."""
+    """Returns the object that gets the data key of the database `origin` from KMS, with the IAM role of volumes."""
     settings = volumes.key_settings(process.options, os.environ)
     return volumes.KeyProvider(process, settings, label=f"database {origin}", context={"database": origin})
 

@@ -1,4 +1,8 @@
-"""What each server of a database does: it reports, runs for election, serves the binlog, and takes over the volume."""
+"""The part of a database server that works together with the other servers of its database.
+
+It publishes status reports, takes part in the election of the primary, and serves the binlog to replicas. If it is
+elected, it becomes the volume's only writer.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +54,10 @@ async def first(*work: Coroutine[Any, Any, T]) -> T:
 
 
 class Feed:
-    """A binlog server at `host` for one engine of this process. It tracks what it has sent to that engine."""
+    """Sends the volume's transactions to this process's MariaDB ("the engine"), as a binlog server at `host`.
+
+    It remembers what it has sent, to measure the replication lag.
+    """
 
     def __init__(self, log: Log, keys: Keys, host: str, *names: str) -> None:
         self.listener: socket.socket = engine.listen(host)
@@ -69,13 +76,13 @@ class Feed:
             await self._server.run(self.listener)
 
     async def attach(self, server: engine.Engine) -> None:
-        """Makes `server` follow the volume."""
+        """Makes the MariaDB `server` replicate from this binlog server."""
         self.is_verified, self._refusal = False, None
         self._sent.clear()
         await server.replicate(self.address, _LOCAL_USER, self._password)
 
     def check(self) -> None:
-        """Raises PositionError if the engine cannot follow."""
+        """Raises PositionError if the local MariaDB cannot continue replication from its last transaction."""
         if self._refusal is not None:
             raise self._refusal
 
@@ -116,14 +123,17 @@ class Member:
         self._has_news = asyncio.Event()
 
     def update(self, **fields: object) -> None:
-        """Changes fields of the report. A new role is published at once."""
+        """Changes fields of this server's status report. If the role changes, the report is published at once."""
         role, self.report = self.report.role, msgspec.structs.replace(self.report, **fields)
         if self.report.role != role:
             self._has_news.set()
             self.logger.info("new role", action="mysql.server.role", role=self.report.role, gtid=self.report.gtid)
 
     async def run(self, serve: Callable[[], Awaitable[None]]) -> None:
-        """Calls `serve` again and again, until the process stops. `serve` must return soon after that."""
+        """Takes part in the election and serves the binlog until the process stops.
+
+        Meanwhile, calls `serve` again each time it ends. `serve` must return soon after the process is asked to stop.
+        """
         await first(self._serve(serve), self._publish(), self._listen(), self.feed.run())
         with contextlib.suppress(BusError, TimeoutError):
             async with asyncio.timeout(1.0):

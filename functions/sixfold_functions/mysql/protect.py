@@ -1,6 +1,7 @@
-"""Protects an external MariaDB server: the settings that it needs, and the recorder that follows and monitors it.
+"""Checks the settings of an external MariaDB server, records its binlog in a volume, and monitors the server.
 
-The recorder changes nothing on the server. Only commands turn semi-synchronous commits on and off.
+The process that does this ("the recorder") changes nothing on the server. Only command-line commands turn
+semi-synchronous commits on and off.
 """
 
 from __future__ import annotations
@@ -106,12 +107,12 @@ class State(NamedTuple):
 
     @property
     def waits(self) -> bool:
-        """Whether its commits wait for an acknowledgement."""
+        """Whether the server's commits wait for a replica's acknowledgement (semi-synchronous replication)."""
         return self.values[SEMI_SYNC] == self.values["rpl_semi_sync_master_status"] == "ON"
 
 
 def checks_of(state: State) -> list[Check]:
-    """Returns the checks that the recorder repeats each second."""
+    """Checks the settings and the replication status of an external server. These checks are repeated each second."""
     values, checks = state.values, []
     for name, wanted in SETTINGS.items():
         found = values.get(name, "OFF")  # a server that was built without Galera has no `wsrep_on`
@@ -149,7 +150,10 @@ def checks_of(state: State) -> list[Check]:
 
 
 async def read_state(server: protocol.Connection, *, is_privileged: bool = True) -> State:
-    """Asks `server` for its state. Without `is_privileged`, the user cannot list replicas: `has_recorder` is False."""
+    """Queries the settings and the replication status of `server`.
+
+    Pass `is_privileged=False` if the user may not list replicas. Then `has_recorder` is False in the result.
+    """
 
     async def has_recorder() -> bool:
         hosts = await server.query("SHOW SLAVE HOSTS") if is_privileged else []
@@ -174,7 +178,10 @@ async def read_state(server: protocol.Connection, *, is_privileged: bool = True)
 
 
 async def examine(server: protocol.Connection, version: str) -> tuple[list[Check], State | None]:
-    """Returns all checks of `server`, and its state; None if its version is wrong. `version` is our MariaDB's."""
+    """Checks all requirements for protecting the external `server`. Returns the checks and the server's state.
+
+    `version` is the version of MariaDB on this machine. The state is None if the server's version is not supported.
+    """
     found, user = await server.values("SELECT @@version, CURRENT_USER()")
     why = f"MariaDB {version} on this machine restores it"
     if "MariaDB" not in found or not (10, 11) <= _release(found) <= _release(version):
@@ -275,7 +282,10 @@ class Promise:
         """Commits up to this sequence number may have returned without the recorder's acknowledgement."""
 
     def problems(self, state: State, durable: Gtid) -> list[str]:
-        """Returns the problems of the next state. `durable` is the last durable transaction, read after `state`."""
+        """Returns the reasons why a commit could be lost, given the server's newest `state`.
+
+        `durable` is the last durable transaction. It must be read after `state`.
+        """
         found = [
             f"{each.name}: {each.found} ({each.why}). {each.mend}" for each in checks_of(state) if each.state != "ok"
         ]
@@ -317,9 +327,9 @@ async def answering() -> AsyncIterator[None]:
 
 
 async def read_log(log: Log, after: Gtid, last: Gtid) -> tuple[bytes, bool]:
-    """Reads the transactions after `after`, up to the end of the run with `last`.
+    """Reads the transactions in `log` after `after`, up to the end of the record in which `last` ends.
 
-    Returns the last event, and whether any transaction was a single statement, such as DDL.
+    Returns the last binlog event, and whether any transaction was a single statement, such as DDL.
     """
     event, has_statement, done = b"", False, asyncio.Event()
 
@@ -361,7 +371,7 @@ async def _last_event(server: protocol.Connection, after: Gtid, last: Gtid) -> b
 
 
 class Protector:
-    """One server of a database that protects the MariaDB `external`. It is a standby, or it records and monitors."""
+    """Records the binlog of the MariaDB server `external` and monitors it, or waits as a standby until elected."""
 
     def __init__(self, member: Member, external: ExternalPrimary) -> None:
         self._member = member
@@ -374,7 +384,10 @@ class Protector:
         self._problems: list[str] = []
 
     async def serve(self) -> None:
-        """Runs until it loses the volume, hands over, or the process stops. Raises SixfoldError."""
+        """Waits to be elected, then records the external server's binlog. Raises SixfoldError.
+
+        Ends when another process takes over the volume, at a requested switch-over, or when this process stops.
+        """
         self._member.update(role=election.REPLICA, gtid="", message="")
         self._process.ready()
         await volumes.unless_stopped(self._process, self._take_over())
@@ -398,9 +411,9 @@ class Protector:
         member.update(message=message)
 
     async def _record(self, recorder: Recorder) -> None:
-        """Records, and reconnects after each error.
+        """Stores the external server's binlog in the volume, and reconnects after each error.
 
-        Recording is never cancelled while we hold the volume, because a cancelled append could still become durable.
+        It is never cancelled while we are the volume's writer, because a cancelled append could still become durable.
         """
         while True:
             try:
@@ -418,10 +431,10 @@ class Protector:
             await self._process.clock.sleep(LOOK_S if is_lasting else RETRY_S)
 
     async def _verify(self, recorder: Recorder) -> None:
-        """Checks that the server has the last durable transaction, or raises PositionError. Starts the log if empty.
+        """Raises PositionError unless the external server has the last durable transaction.
 
-        A server that has lost transactions uses their GTIDs again. So this compares the last event, which has the time,
-        the position in the file and the XID.
+        If the log is empty, starts it at the server's position instead. A server that has lost transactions uses their
+        GTIDs again. So this compares the last event, which has the time, the position in the file and the XID.
         """
         log, last, ours = self._member.log, recorder.gtid, b""
         self._problems = ["has not checked the server yet"]

@@ -33,7 +33,7 @@ FAILURES_MAX = 3
 
 
 class Server:
-    """Runs MariaDB for `member`."""
+    """Runs one MariaDB server of a database: first as a replica, and as the primary if `member` wins the election."""
 
     def __init__(self, member: Member, programs: debian.Programs) -> None:
         self._member = member

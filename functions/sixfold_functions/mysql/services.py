@@ -22,28 +22,28 @@ Options = list[dict[str, str]]
 
 
 async def databases(bus: Bus, registry: TypeRegistry) -> Options:
-    """Returns the options of one process for each database."""
+    """Lists the processes to start, one for each database, as their command-line options."""
     return [{"database": name} for name in await topics.definitions(bus, registry)]
 
 
 async def endpoints(bus: Bus, registry: TypeRegistry) -> Options:
-    """Returns the options of one process for each database, except those that protect an external server."""
+    """Lists the proxy processes to start, as their options: one for each database whose server is not external."""
     return [{"database": name} for name, each in (await topics.definitions(bus, registry)).items() if not each.external]
 
 
 async def subscribed(bus: Bus, registry: TypeRegistry) -> Options:
-    """Returns the options of one process for each database with subscribed tables."""
+    """Lists the `mysql.rows` processes to start, as their options: one for each database with subscribed tables."""
     return [{"database": name} for name, each in (await topics.definitions(bus, registry)).items() if each.rows]
 
 
 async def servers(bus: Bus, registry: TypeRegistry) -> Options:
-    """Returns the options of one process for each server of each database."""
+    """Lists the server processes to start, as their options: one for each server of each database."""
     found = await topics.definitions(bus, registry)
     return [{"database": name, "server": server} for name, each in found.items() for server in each.servers]
 
 
 async def copies(bus: Bus, registry: TypeRegistry) -> Options:
-    """Returns the options of one process for each storage node of each database."""
+    """Lists the storage processes to start, as their options: one for each storage node of each database."""
     found: Options = []
     for name, each in (await topics.definitions(bus, registry)).items():
         from sixfold_functions.volume import client as volumes

@@ -24,7 +24,7 @@ def arn_of(name: str) -> str:
 
 
 class Catalog(Documents):
-    """The current entries."""
+    """The current documents in the topic `pipeline.catalog`, with the parsed declaration of each pipeline."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -108,7 +108,7 @@ async def history(process: Process, *, age_s_max: float = 0.0) -> History:
 
 
 class _Requests:
-    """The process's reader of replies."""
+    """Holds this process's client for sending requests to pipelines and receiving their replies."""
 
     def __init__(self, client: request_reply.Client, opened: contextlib.AsyncExitStack) -> None:
         self.client = client

@@ -39,7 +39,7 @@ from sixfold_functions.pipeline.model import (
 
 
 class Cause(enum.Enum):
-    """Why an execution changes its phase. The values label the diagram."""
+    """Why an execution changes its phase. The values are the labels of the arrows in the state diagram."""
 
     ADMITTED = "the stage is free"
     REPLACED = "a newer one waits"
@@ -167,7 +167,7 @@ class Machine:
             self._announce(execution)
 
     def is_held(self, stage: str) -> bool:
-        """Returns whether an execution is in a stage."""
+        """Returns whether any active execution occupies the stage."""
         return any(each.phase is not Phase.WAITING and each.stage.name == stage for each in self.active())
 
     def is_outdated(self, execution: Execution) -> bool:
@@ -242,7 +242,10 @@ class Machine:
         return None if any(each.status == IN_PROGRESS for each in execution.runs) else Cause.DRAINED
 
     def _check(self, execution: Execution, kind: str) -> str | None:
-        """Runs a condition's rules. Returns its `result` if a rule fails, "" if all pass, and None while they run."""
+        """Runs the rules of the current stage's conditions of one `kind`, for example those before entry.
+
+        Returns None while they run, and "" if all pass. If a rule fails, returns the `result` of its condition.
+        """
         stage = execution.stage
         states, conditions = execution.stages[stage.name].conditions, stage.conditions(kind).conditions
         if not conditions or execution.rollback_to or states.get(kind) == model.OVERRIDDEN:
@@ -455,7 +458,7 @@ def discard(execution: Execution, mode: str) -> None:
 
 
 def size_of(value: object) -> int:
-    """Returns the bytes that a value takes in an event. There it is JSON in a string, so its quotes count twice."""
+    """Returns the size of `value` in an event, in bytes. It is stored as JSON in a string, so quotes are escaped."""
     return len(msgspec.json.encode(msgspec.json.encode(value).decode()))
 
 

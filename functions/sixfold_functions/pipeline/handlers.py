@@ -84,12 +84,12 @@ async def advance(request: requests.Request, ctx: Context) -> None:
 
 
 def _in_use(pipeline: Pipeline) -> set[str]:
-    """Returns the ids of the executions that are kept whatever their age."""
+    """Returns the ids of the executions that must not be deleted, even if they are old."""
     return {*pipeline.active, *pipeline.latest.values(), *pipeline.succeeded.values()}
 
 
 class _Rows:
-    """The rows of one pipeline, as JSON.
+    """Loads and stores the state of one pipeline, as JSON rows in the table `state`.
 
     Keys: `<pipeline>` for its state, `<pipeline>/<id>` for an execution, `<pipeline>#<number>` for the id of an
     execution, and `<pipeline>#` for the declaration.

@@ -157,7 +157,7 @@ class Stage(_Declared, frozen=True, kw_only=True):
         return any("ROLLBACK" in (kind.result, *(each.result for each in kind.conditions)) for kind in declared)
 
     def steps(self, kind: str) -> list[Action]:
-        """Returns the actions, or the rules of a kind of condition."""
+        """Returns the stage's actions if `kind` is `ACTION`, otherwise the rules of its conditions of that kind."""
         if kind == ACTION:
             return self.actions
         return [rule.as_action() for each in self.conditions(kind).conditions for rule in each.rules]
@@ -342,9 +342,10 @@ class Execution(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     @property
     def series(self) -> str:
-        """The group within which a stage can be rolled back: one branch, one pull request, or all tags.
+        """The branch or pull request whose executions a rollback may go back to. All tags count as one group.
 
-        Each ref has its own `pipeline.yaml`, in which a stage of the same name may do something else.
+        Each ref has its own `pipeline.yaml`, in which a stage of the same name may do something else. Empty for a
+        pipeline that was created through the API.
         """
         if not self.in_file:
             return ""
@@ -352,7 +353,7 @@ class Execution(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     @property
     def stage(self) -> Stage:
-        """The stage at `position`."""
+        """The stage that the execution waits for, is in, or has ended in."""
         return self.declaration.stages[self.position]
 
     def run(self, run_id: str) -> Run | None:
@@ -403,7 +404,7 @@ class Pipeline(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 class Work(msgspec.Struct, frozen=True, kw_only=True):
-    """All that is needed to carry out one run."""
+    """Everything that is needed to run one action or rule once: its settings, its input artifacts and its role."""
 
     pipeline: str
     execution: str
@@ -427,5 +428,8 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def by_operator(self) -> bool:
-        """Whether an operator pushed or started the commit that has the declaration. Pull requests never count."""
+        """Whether the action is from a `pipeline.yaml` whose commit an operator pushed or started manually.
+
+        Always False for a pull request.
+        """
         return self.in_file and self.actor.startswith("operator:") and not (self.origin and self.origin.pull_request)

@@ -25,7 +25,10 @@ class DeniedError(errors.SixfoldError):
 
 
 async def session_of(process: Process, work: Work) -> iam.Session | None:
-    """Returns a session of the work's role, without credentials; None if it has no role. Raises DeniedError."""
+    """Returns an IAM session, without credentials, for the role of the pipeline action `work`.
+
+    Returns None if the action has no role. Raises DeniedError.
+    """
     if not work.role_arn:
         return None
     directory, now_s = await (await process.resources.get(iam.open_directory)).current(), process.clock.now()
@@ -48,7 +51,7 @@ async def session_of(process: Process, work: Work) -> iam.Session | None:
 async def require(
     process: Process, work: Work, action: str, resource: str, context: Mapping[str, tuple[str, ...]] | None = None
 ) -> None:
-    """Raises DeniedError unless the work may do the IAM action `action` on `resource`."""
+    """Raises DeniedError unless the pipeline action `work` may perform the IAM action `action` on `resource`."""
     session = await session_of(process, work)
     if session is None and work.by_operator:
         return
@@ -68,5 +71,8 @@ async def require(
 
 
 async def require_on_repository(process: Process, work: Work, action: str, repository: str) -> None:
-    """Same as `require`, for a repository. Policies can name its tags."""
+    """Raises DeniedError unless the pipeline action `work` may perform the IAM action `action` on a Git repository.
+
+    Conditions in policies can use the repository's resource tags.
+    """
     await require(process, work, action, git.arn(repository), await git.tag_keys(process, repository))

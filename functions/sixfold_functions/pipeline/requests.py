@@ -172,9 +172,9 @@ def _trigger(machine: Machine, request: PipelineTriggered) -> None:
 
 
 def _from_file(machine: Machine, request: PipelineTriggered) -> Declaration:
-    """Returns the declaration of a commit.
+    """Returns the declaration from the `pipeline.yaml` of the commit in `request`.
 
-    If a push starts an execution, its declaration also becomes the pipeline's current one.
+    If a push starts an execution, this also becomes the pipeline's current declaration.
     """
     old = machine.declaration
     new = Declaration(name=request.pipeline, stages=[]) if request.problem else _parsed(request.declaration)
@@ -238,7 +238,10 @@ def _check_stage(request: PipelineSignalled, declaration: Declaration) -> None:
 
 
 def _in_stage(machine: Machine, request: PipelineSignalled) -> Execution | None:
-    """Returns the request's execution if it is in the stage or ended there. None if it is outdated or superseded."""
+    """Returns the execution that `request` names, if it is at the request's stage or has ended there.
+
+    Otherwise returns None, and also if the pipeline has changed or a newer execution has superseded this one.
+    """
     execution = machine.executions.get(request.execution)
     _check_stage(request, execution.declaration if execution else _declared(machine))
     if execution is None or not execution.declaration.stages or execution.stage.name != request.stage:

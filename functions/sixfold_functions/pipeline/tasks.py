@@ -48,14 +48,17 @@ class ConfigurationError(errors.SixfoldError):
 
 
 def report(work: Work, status: str, summary: str, **more: Any) -> ActionReported:
-    """Returns the report of a run."""
+    """Creates the event that reports the `status` of the action or rule `work` to its pipeline."""
     return ActionReported(
         pipeline=work.pipeline, execution=work.execution, run=work.run, status=status, summary=summary, **more
     )
 
 
 async def run(process: Process, work: Work) -> Outcome:
-    """Carries out the work. A configuration or permission error becomes a failure report. BusError is raised."""
+    """Carries out a source action, a deployment or a rule.
+
+    A configuration or permission error is returned as a failure report. Raises BusError.
+    """
     provider = work.action.provider
     if provider in model.LAMBDA_PROVIDERS:
         return None  # another function invokes them

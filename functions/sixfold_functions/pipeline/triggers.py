@@ -57,9 +57,10 @@ def _in_file(found: Declaration | str) -> dict[str, str]:
 
 
 async def of(process: Process, change: Change, event_id: str) -> list[PipelineTriggered]:
-    """Returns the requests that a change leads to. A repeated event gives the same execution ids.
+    """Returns the requests to start pipelines for a push or a pull request.
 
-    If `pipeline.yaml` is invalid, the request contains the error, so that the execution fails and the pusher sees why.
+    A repeated event gives the same execution ids. If `pipeline.yaml` is invalid, the request contains the error, so
+    that the execution fails and the pusher sees why.
     """
     is_push = isinstance(change, GitPushed)
     if isinstance(change, GitPushed) and (

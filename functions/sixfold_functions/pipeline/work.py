@@ -1,4 +1,4 @@
-"""Prepares the work of a run: replaces `#{namespace.variable}`, and finds its input artifacts. Does no I/O.
+"""Prepares an action to run: replaces `#{namespace.variable}`, and finds its input artifacts. Does no I/O.
 
 Source: AWS CodePipeline User Guide, "Variables reference" and "Quotas".
 """
@@ -41,13 +41,13 @@ def time_limit_s(action: Action) -> int:
 
 
 def succeeded_runs(execution: Execution) -> list[Run]:
-    """Returns the runs whose artifacts and variables count, oldest first."""
+    """Returns the successful action runs whose artifacts and variables later actions can use, oldest first."""
     own = (each for each in execution.runs if each.kind == model.ACTION and each.status == model.SUCCEEDED)
     return [*execution.inherited, *(each for each in own if not each.replaced)]
 
 
 def of(execution: Execution, run: Run) -> Work:
-    """Returns the work of a run. Raises UnresolvedError."""
+    """Returns the action of `run` with its variables replaced and its input artifacts. Raises UnresolvedError."""
     action, earlier = execution.action_of(run), succeeded_runs(execution)
     artifacts = {name: artifact for each in earlier for name, artifact in each.artifacts.items()}
     for each in action.input_artifacts:
@@ -73,7 +73,7 @@ def of(execution: Execution, run: Run) -> Work:
 
 
 class _Resolver:
-    """Replaces the references in one action."""
+    """Replaces each `#{namespace.variable}` in one action by its value."""
 
     def __init__(self, execution: Execution, earlier: list[Run]) -> None:
         self._own = execution.variables
@@ -116,7 +116,10 @@ class _Resolver:
         return json.dumps(self._value(found))[1:-1]
 
     def _shell(self, found: re.Match[str]) -> str:
-        """Passes a value through the environment, so that a commit message or a branch name cannot be a command."""
+        """Replaces a `#{…}` in a shell command by a new environment variable that has its value.
+
+        So the shell cannot run a commit message or a branch name as a command.
+        """
         if found[1] not in self._namespaces:
             return found[0]  # for example Ruby's own syntax
         name = f"SIXFOLD_VALUE_{len(self._passed) + 1}"

@@ -131,7 +131,7 @@ def compatible(
 def level(state: State, subject: str, *, default: bool) -> dict[str, Any]:
     """Returns the compatibility level that is set for a subject.
 
-    If none is set, returns the global one with `default`, and raises RefusedError otherwise.
+    If none is set, raises RefusedError, or returns the global level if `default` is true.
     """
     if subject != GLOBAL and not default and not subject_rules.own_setting(state, subject, "compatibility"):
         raise errors.no_compatibility(subject)
@@ -141,7 +141,7 @@ def level(state: State, subject: str, *, default: bool) -> dict[str, Any]:
 def mode(state: State, subject: str, *, default: bool) -> dict[str, Any]:
     """Returns the mode that is set for a subject.
 
-    If none is set, returns the global one with `default`, and raises RefusedError otherwise.
+    If none is set, raises RefusedError, or returns the global mode if `default` is true.
     """
     if subject != GLOBAL and not default and not subject_rules.own_setting(state, subject, "mode"):
         raise errors.no_mode(subject)

@@ -265,7 +265,7 @@ def violations(
 
 
 def delete_subject(state: State, subject: str, now_ms: int, *, permanent: bool) -> Decision:
-    """Soft-deletes all versions of a subject, or permanently deletes them after that."""
+    """Soft-deletes all versions of a subject. With `permanent`, removes a subject that is already soft-deleted."""
     _check_writable(state, subject)
     every = state.versions(subject, deleted=True)
     if not every:
@@ -287,7 +287,7 @@ def delete_subject(state: State, subject: str, now_ms: int, *, permanent: bool) 
 
 
 def delete_version(state: State, subject: str, version: str, now_ms: int, *, permanent: bool) -> Decision:
-    """Soft-deletes a version, or permanently deletes it after that."""
+    """Soft-deletes a version of a subject. With `permanent`, removes a version that is already soft-deleted."""
     _check_writable(state, subject)
     wanted = version_of(state, subject, version, deleted=True)
     if permanent and not wanted.deleted:

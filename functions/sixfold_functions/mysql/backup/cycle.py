@@ -42,9 +42,10 @@ Progress = Callable[[str], None]
 async def run(
     process: Process, database: DatabaseDefined, keys: Keys, progress: Progress = lambda _: None
 ) -> DatabaseBackupChecked:
-    """Runs one cycle. Logs, publishes and returns its result, also a failure.
+    """Checks a database's backup by restoring it, and stores the restored files as the next snapshot.
 
-    First waits for any other cycle of this database on this machine.
+    Logs, publishes and returns the result of the check, also if it failed. First waits until no other check of this
+    database runs on this machine.
     """
     logger, clock = structlog.get_logger().bind(database=database.name), process.clock
     progress("waiting for a check that runs")
@@ -70,7 +71,7 @@ async def run(
 
 @contextlib.asynccontextmanager
 async def _scratch_folder(process: Process, database: DatabaseDefined) -> AsyncIterator[Path]:
-    """Yields a folder that no other process uses. Only MariaDB's log stays in it."""
+    """Yields a locked folder for a test restore. Deletes the restored files afterwards, but keeps MariaDB's log."""
     folder = topics.folder_of(process.data_dir, database.name) / "check"
 
     def clear() -> None:
@@ -104,7 +105,7 @@ class _Cycle:
         self._damaged: list[volumes.Snapshot] = []
 
     async def run(self) -> binlog.Gtid:
-        """Returns the last transaction that was restored."""
+        """Restores the backup, checks the tables, and stores a snapshot. Returns the GTID that was restored last."""
         process, database, keys, scratch = self._process, self._database, self._keys, self._engine
         found = await self._backup.all()
         if (end := await snapshots.end_of(self._backup)) is None:
@@ -146,7 +147,11 @@ class _Cycle:
             )
 
     async def _unpack(self, found: list[volumes.Snapshot], data: Path) -> volumes.Snapshot | None:
-        """Fills `data` from the newest undamaged snapshot in `found`, and returns it; None for a new, empty server."""
+        """Unpacks the newest undamaged snapshot in `found` into the folder `data`, and returns that snapshot.
+
+        If there is none, installs an empty server and returns None. Raises DatabaseError if the log alone cannot
+        restore the database.
+        """
         why = "it has no snapshot yet"
         for snapshot in reversed(found):
             try:
@@ -165,7 +170,10 @@ class _Cycle:
         return None
 
     async def _check_tables(self) -> None:
-        """Checks all rows and indexes. The error names no table, because it goes to a topic; MariaDB's log does."""
+        """Checks the rows and indexes of all restored tables. Raises DatabaseError if a table is damaged.
+
+        Only MariaDB's log names the damaged tables. The error does not, because it is published on a topic.
+        """
         admin, damaged = self._engine.admin, 0
         for table in await admin.query(_TABLES):
             name = ".".join("`" + part.replace("`", "``") + "`" for part in table.values())

@@ -1,4 +1,4 @@
-"""The service `mysql.backup`: backs up a database's log all the time, and runs a cycle when one is due."""
+"""The service `mysql.backup`: backs up a database's log continuously, and regularly tests a restore (`cycle.py`)."""
 
 from __future__ import annotations
 
@@ -63,7 +63,10 @@ def _first_start_ms(process: Process, database: DatabaseDefined) -> int:
 
 
 async def _check(process: Process, database: DatabaseDefined, last: DatabaseBackupChecked | None) -> None:
-    """Runs a cycle unless nothing has changed. A protected server's first snapshot comes from `protect`."""
+    """Checks the backup by restoring it, unless nothing has changed since the recent, successful check `last`.
+
+    Skips an external server that has no snapshot yet: `sixfold mysql protect` makes its first one.
+    """
     from sixfold_functions.mysql import keys  # the log's backup needs neither these modules nor KMS
     from sixfold_functions.mysql.backup import cycle, snapshots
 

@@ -1,6 +1,7 @@
-"""Physical snapshots of a database: the files of a MariaDB that has applied the log up to the end of a run.
+"""Stores and restores snapshots of a database: MariaDB's data files at a position in the transaction log.
 
-The label of a snapshot is its GTID. The files of the newest one also stay on the machine that made it.
+The label of a snapshot is the GTID of its last transaction. The machine that made the newest snapshot keeps a local
+copy of its files.
 """
 
 from __future__ import annotations
@@ -29,14 +30,17 @@ _KEPT = "snapshot-"
 
 
 class Position(NamedTuple):
-    """The end of a run in the log."""
+    """A position between two transactions in a database's log, as an LSN and as a GTID."""
 
     lsn: int
     gtid: Gtid
 
 
 def _kept_name(snapshot: volumes.Snapshot) -> str:
-    """Returns the folder name for `snapshot`. Its upload's random tag is the same in clones and restored volumes."""
+    """Returns the name of the folder for the local copy of `snapshot`.
+
+    The name contains the random part of the snapshot's upload id, which stays the same in clones and restored volumes.
+    """
     return f"{_KEPT}{snapshot.lsn}-{snapshot.upload.partition('-')[2]}"
 
 
@@ -59,7 +63,10 @@ def _copy_kept(data_dir: Path, snapshot: volumes.Snapshot, data: Path) -> bool:
 
 
 def keep(folder: Path, snapshot: volumes.Snapshot, engine: Engine) -> None:
-    """Moves the files of `snapshot` from `engine` to the database's `folder`, in the place of earlier ones. Blocks."""
+    """Keeps the data directory of `engine` as the local copy of `snapshot`, by moving it into the database's `folder`.
+
+    Deletes the local copies of earlier snapshots. Blocks.
+    """
     for former in list(folder.glob(f"{_KEPT}*")):
         shutil.rmtree(former.rename(engine.folder / former.name))
     engine.data.rename(folder / _kept_name(snapshot))
@@ -78,9 +85,10 @@ async def unpack_newest(process: Process, database: DatabaseDefined, keys: Keys,
 async def save(
     process: Process, database: DatabaseDefined, keys: Keys, engine: Engine, position: Position
 ) -> volumes.Snapshot:
-    """Stores the files of `engine`, which `Engine.stop` has ended, as the snapshot at `position`.
+    """Stores the data files of the MariaDB server `engine` in the backup, as the snapshot at `position`.
 
-    Its `gtid_slave_pos` must be that position, because the binlog is left out. Raises SixfoldError or OSError.
+    Call `Engine.stop` first. The server's `gtid_slave_pos` must be that position, because a snapshot has no binlog.
+    Raises SixfoldError or OSError.
     """
     if not engine.is_shut_down:
         raise EngineError(f"MariaDB did not shut down in an orderly way; see {engine.folder / 'mariadb.log'}")
@@ -99,7 +107,7 @@ async def begins_empty(backup: volumes.Backup, database: DatabaseDefined) -> boo
 
 
 async def end_of(backup: volumes.Backup) -> Position | None:
-    """Returns the end of the last whole run that `backup` has; None if it has no records."""
+    """Returns the position after the last complete transaction in `backup`; None if the backup has no records."""
     window = await backup.window()
     if window.last_lsn < window.first_lsn:
         return None
@@ -129,7 +137,7 @@ class _StoredLog(Log):
         await asyncio.Event().wait()
 
     async def failed(self) -> None:
-        """Waits until reading fails, and raises that error. MariaDB would not report it, but reconnect."""
+        """Waits until reading the backup fails, and raises that error. MariaDB itself would only reconnect."""
         raise await self._failures.get()
 
 
@@ -149,10 +157,10 @@ async def replay(process: Process, volume: str, keys: Keys, engine: Engine, star
 async def catch_up_and_save(
     process: Process, database: DatabaseDefined, keys: Keys, engine: Engine
 ) -> volumes.Snapshot:
-    """Makes the running `engine` apply the log up to its present end, stops it, and stores its files as a snapshot.
+    """Brings the running MariaDB server `engine` up to date with the log, stops it, and stores it as a snapshot.
 
-    `Engine.gtid` must be a transaction of the log, or the one after which the log begins. Waits until the log has it.
-    Raises SixfoldError or OSError; then the engine may still run.
+    The server's last transaction must be in the log, or directly before the log's start. Waits until the log's backup
+    has that transaction. Raises SixfoldError or OSError; then the server may still run.
     """
     backup, gtid = volumes.Backup(process, database.volume), await engine.gtid()
     while True:

@@ -59,7 +59,10 @@ class Backups(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def _backed_up(process: Process, name: str) -> DatabaseDefined:
-    """Like `topics.definition`, but also finds a deleted database."""
+    """Returns the definition of the database `name`, even if it was deleted. Raises UsageError.
+
+    An empty name selects the only existing database.
+    """
     if not name:
         return await topics.definition(process, name)
     found = await topics.definitions(process.require_bus(), process.registry, deleted=True)
@@ -282,7 +285,10 @@ async def _complete(process: Process, source: DatabaseDefined) -> None:
 
 
 async def _cover(process: Process, source: DatabaseDefined, at_ms: int | None) -> None:
-    """Tries to extend the backup to `at_ms`. It waits, because an idle volume confirms its end only every 3 s."""
+    """Tries to update the backup of `source`, so that it can be restored to the time `at_ms` (None: the latest).
+
+    Retries for up to `COMPLETE_S`, because an idle volume confirms only every 3 s that it has no new records.
+    """
     backup, deadline_s = volumes.Backup(process, source.volume), process.clock.monotonic() + COMPLETE_S
     if source.deleted or (at_ms is not None and not (await backup.window()).latest_ms < at_ms):
         return

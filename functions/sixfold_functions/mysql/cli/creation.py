@@ -44,7 +44,7 @@ KmsKey = Annotated[str, typer.Option("--kms-key", help="KMS key that encrypts it
 
 
 class Access(msgspec.Struct, frozen=True, kw_only=True):
-    """How clients reach a database. The password is only in the files."""
+    """The connection details of a database for clients. The password is only in the files that they name."""
 
     name: str
     dsn: str
@@ -117,7 +117,10 @@ def new_volume(name: str, existing: Collection[DatabaseDefined]) -> str:
 
 
 async def new_key(ctx: typer.Context, process: Process, name: str, kms_key: str) -> tuple[str, bytes, Keys]:
-    """Makes the data key of a new database. Returns the ARN of the KMS key, the encrypted key, and the keys."""
+    """Creates the data key of a new database with KMS.
+
+    Returns the ARN of the KMS key, the encrypted data key, and the secrets that are derived from the data key.
+    """
     async with await base.gateway_client(ctx) as gateway:
         credentials = await operator_credentials(gateway)
     async with kms.KmsClient(process.require_bus(), credentials, clock=process.clock) as service:

@@ -1,4 +1,8 @@
-"""`sixfold mysql protect`: checks a server, starts its recorders, dumps it once, and makes its commits wait."""
+"""`sixfold mysql protect`: makes the commits of an external MariaDB server durable in a volume.
+
+It checks the server, starts the processes that record its binlog ("recorders"), and stores a dump as the first
+snapshot. Then it makes each commit wait until it is recorded.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +60,7 @@ _MARKS = {"ok": ("✓", "green"), "warning": ("!", "yellow"), "failed": ("✗", 
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """What the command prints."""
+    """The result of `sixfold mysql protect`: the checks of the server, and the name of the database."""
 
     checks: list[protect.Check]
     name: str = ""
@@ -186,7 +190,10 @@ def drawn_status(found: client.DatabaseStatus) -> RenderableType:
 async def _protect(
     ctx: typer.Context, name: str, kms_key: str, server: ExternalPrimary, password: str, state: protect.State
 ) -> str:
-    """Runs the steps of the protection that are not done yet. Only the last step makes the server's commits wait."""
+    """Sets up the recording of the external `server`, and returns the name of its database in Sixfold.
+
+    Skips the steps that are already done. Only the last step makes the server's commits wait until they are recorded.
+    """
     async with base.process(ctx) as process:
         existing = await topics.definitions(process.require_bus(), process.registry, deleted=True)
         former = next((each for each in existing.values() if not each.deleted and _protects(each, server)), None)
@@ -236,7 +243,10 @@ def _login(server: ExternalPrimary, secrets: keys.Keys) -> tuple[str, str, str]:
 
 
 async def _reports(process: Process, database: DatabaseDefined) -> AsyncIterator[DatabaseServerReported]:
-    """Yields the recorder's report again and again. Raises DatabaseError after `WAIT_S` without a new transaction."""
+    """Polls and yields the status of the process that records the external server's binlog.
+
+    Raises DatabaseError after `WAIT_S` without a new transaction.
+    """
     clock, gtid = process.clock, None
     while True:
         recorder = await client.wait_for_primary(process, database, timeout_s=WAIT_S)

@@ -87,7 +87,7 @@ def take_events(data: bytearray) -> list[bytes]:
 
 
 def event_of(kind: int, body: bytes, *, flags: int = _ARTIFICIAL) -> bytes:
-    """Returns an event of the binlog server."""
+    """Builds a binlog event of type `kind`, with header and checksum, for the binlog server to send."""
     data = HEADER.pack(0, kind, SERVER_ID, HEADER.size + len(body) + CHECKSUM_BYTES, 0, flags) + body
     return data + zlib.crc32(data).to_bytes(CHECKSUM_BYTES, "little")
 

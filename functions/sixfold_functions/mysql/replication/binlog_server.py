@@ -46,7 +46,10 @@ Watch = Callable[[str, Batch | PositionError], None]
 
 
 class BinlogServer:
-    """Serves `log` to the users in `passwords`. It calls `watch` with each batch or PositionError for a user."""
+    """Sends the transactions in `log` to MariaDB replicas that log in as a user in `passwords`.
+
+    It reports each batch of events and each PositionError to the callback `watch`, with the replica's user name.
+    """
 
     def __init__(self, log: Log, tls: ssl.SSLContext, passwords: Mapping[str, str], watch: Watch) -> None:
         self._log = log

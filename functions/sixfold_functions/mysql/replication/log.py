@@ -59,7 +59,7 @@ def header_of(record: bytes) -> Header:
 
 
 class Encoder:
-    """Makes the records of one recorder, which begins after the transaction `gtid`."""
+    """Turns binlog events into encrypted records for the volume. The events begin after the transaction `gtid`."""
 
     def __init__(self, keys: Keys, gtid: Gtid) -> None:
         self._salt = os.urandom(SALT_BYTES)
@@ -69,7 +69,10 @@ class Encoder:
         self._before = gtid
 
     def records(self, events: bytes, after: Gtid | None, at_ms: int) -> list[bytes]:
-        """Returns the records of one append. `after` is the transaction that `events` end with; None inside one."""
+        """Splits the binlog `events` into encrypted records, for one append to the volume.
+
+        `after` is the GTID of the last transaction in `events`; None if they end in the middle of a transaction.
+        """
         records = []
         for at in range(0, len(events) or 1, EVENT_BYTES_MAX):
             ends = after if at + EVENT_BYTES_MAX >= len(events) else None
@@ -99,9 +102,10 @@ Deliver = Callable[[Batch], Awaitable[None]]
 
 
 class Decoder:
-    """Turns records into batches of the transactions after `wanted`. `position` is the GTID before the first record.
+    """Decrypts a volume's records into batches of binlog events. Skips the transactions up to and including `wanted`.
 
-    The records of an unfinished run wait in `spool`, still encrypted.
+    `position` is the GTID before the first record. If a transaction takes several records, they wait in the file
+    `spool`, still encrypted, until the last one arrives.
     """
 
     def __init__(self, keys: Keys, position: Gtid, wanted: Gtid, spool: IO[bytes]) -> None:
@@ -115,7 +119,10 @@ class Decoder:
         self._check(position)
 
     def _check(self, gtid: Gtid) -> None:
-        """Compares a skipped durable transaction with `wanted`. Raises PositionError if the log has diverged."""
+        """Notes whether the skipped transaction `gtid` is `wanted`, the one after which reading begins.
+
+        Raises PositionError if the log has another transaction in the place of `wanted`.
+        """
         if gtid.sequence >= self._wanted.sequence and gtid != self._wanted:
             raise PositionError(
                 f"expected transaction {str(self._wanted) or 'number 1'} in the durable log, found {gtid} in its place; "
@@ -205,10 +212,11 @@ class Log:
                 await replica.ended()
 
     async def find(self, gtid: Gtid | None = None) -> tuple[int, Gtid]:
-        """Returns the LSN and the GTID at the end of the last run that has no transaction after `gtid`.
+        """Returns the LSN and the GTID after which to read the log, to get all transactions after `gtid`.
 
-        Without `gtid`, returns the end of the log. If the volume has deleted the run, returns the start of the log.
-        Waits while the volume is unavailable.
+        That is the latest position where a record ends with a complete transaction that is not after `gtid`. Without
+        `gtid`, returns the end of the log. If the volume has deleted that position, returns the start of the log. Waits
+        while the volume is unavailable.
         """
         process = self._process
         async with volumes.VolumeClient(
@@ -222,7 +230,10 @@ class Log:
     async def search(
         self, nodes: volumes.NodeClient, epoch: int, durable_lsn: int, gtid: Gtid | None = None
     ) -> tuple[int, Gtid]:
-        """Like `find`, among the records up to `durable_lsn`. Raises NodeUnavailableError."""
+        """Finds the position of `gtid` as `find` does, by a binary search in the records up to `durable_lsn`.
+
+        Raises NodeUnavailableError.
+        """
 
         async def header(lsn: int) -> Header | None:
             record = await nodes.read_one(lsn, epoch=epoch, durable_lsn=durable_lsn)

@@ -94,7 +94,7 @@ class Connection:
             raise ProtocolError(f"expected a packet of at most {self._payload_bytes_max:,} bytes, found {size:,}")
 
     def send(self, *payloads: bytes, first: bool = False) -> None:
-        """Queues `payloads`. `first` says that they begin an exchange."""
+        """Queues `payloads` as packets. With `first`, they begin a new command: sequence numbers start at 0."""
         sequence, out = 0 if first else self._sequence, []
         for payload in payloads:
             for at in range(0, len(payload) + 1, PACKET_BYTES_MAX):

@@ -25,7 +25,10 @@ SERVER_ID = 0xFFFFFFF6
 
 
 class Assembler:
-    """Cuts a binlog stream that begins after `gtid` into appends and acknowledgements. Free of I/O."""
+    """Collects the primary's binlog stream into chunks to store, and prepares the acknowledgements to send back.
+
+    The stream begins after the transaction `gtid`. Does no I/O.
+    """
 
     def __init__(self, gtid: Gtid) -> None:
         self._gtid = gtid
@@ -40,7 +43,10 @@ class Assembler:
         self._acknowledgement = b""
 
     def add(self, packet: bytes) -> None:
-        """Adds a packet of the stream. Raises DatabaseError; at the stream's end it is SqlError or ProtocolError."""
+        """Adds the next packet of the binlog stream.
+
+        Raises SqlError or ProtocolError if the stream has ended, and DatabaseError for other problems.
+        """
         if len(packet) < 3 + HEADER.size or packet[0] != protocol.OK or packet[1] != _SEMI_SYNC:
             protocol.checked(packet)
             raise ProtocolError("the primary has ended its semi-synchronous binlog stream")
@@ -84,9 +90,9 @@ class Assembler:
         self._events += event
 
     def take(self) -> tuple[bytes, Gtid | None, bytes]:
-        """Returns events to append, the transaction that they end with, and what to acknowledge once they are durable.
+        """Removes and returns what is ready to be stored: (binlog events, GTID of their last transaction, packet).
 
-        Each may be empty.
+        The packet is the acknowledgement to send once the events are durable. Each of the three may be empty.
         """
         size = self._whole or (len(self._events) if len(self._events) >= APPEND_BYTES else 0)
         taken = bytes(self._events[:size]), self._gtid if self._whole else None, self._acknowledgement
@@ -96,7 +102,7 @@ class Assembler:
 
 
 class Recorder:
-    """Appends to the volume of `writer`, whose last durable transaction is `gtid`."""
+    """Stores the primary's binlog in a volume, through `writer`. `gtid` is the volume's last durable transaction."""
 
     def __init__(self, writer: volumes.VolumeWriter, keys: Keys, gtid: Gtid) -> None:
         self._writer = writer
@@ -105,7 +111,7 @@ class Recorder:
         """The last durable transaction."""
 
     async def mark(self) -> None:
-        """Appends a run without transactions. As the first record, it says after which GTID the log begins."""
+        """Appends a record without transactions. If it is the first record, it says after which GTID the log begins."""
         await self._append(log.Encoder(self._keys, self.gtid), b"", self.gtid)
 
     async def run(self, primary: protocol.Connection) -> None:

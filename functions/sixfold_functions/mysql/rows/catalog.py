@@ -44,7 +44,7 @@ _TYPES = {
 
 
 class Definition(NamedTuple):
-    """A table as it is now."""
+    """The current columns and primary key of a table, and the statement that reads its rows."""
 
     table: Table
     period: list[str]

@@ -119,17 +119,17 @@ def inflate(data: bytes) -> bytes:
 
 
 def integer(size: int, *, signed: bool) -> Reader:
-    """Reads an integer of `size` bytes."""
+    """Returns a function that reads an integer of `size` bytes from a row in the binlog."""
     return lambda data, at: (int.from_bytes(data[at : at + size], "little", signed=signed), at + size)
 
 
 def bits(size: int) -> Reader:
-    """Reads a BIT of `size` bytes."""
+    """Returns a function that reads a BIT value of `size` bytes from a row in the binlog."""
     return lambda data, at: (int.from_bytes(data[at : at + size]), at + size)
 
 
 def floating(size: int) -> Reader:
-    """Reads a FLOAT or DOUBLE of `size` bytes."""
+    """Returns a function that reads a FLOAT or DOUBLE of `size` bytes from a row in the binlog."""
     unpack = struct.Struct("<f" if size == 4 else "<d").unpack_from
     return lambda data, at: (unpack(data, at)[0], at + size)
 
@@ -140,10 +140,10 @@ def year(data: bytes, at: int) -> tuple[int, int]:
 
 
 def fixed_point(precision: int, scale: int) -> Reader:
-    """Reads a DECIMAL as text.
+    """Returns a function that reads a DECIMAL from a row in the binlog, as text.
 
-    Each side of the point has groups of nine digits, and a shorter one at its outer end. The first bit is set for a
-    positive number. A negative one has all bits inverted.
+    The digits on each side of the decimal point are stored in groups of nine; the outermost group may be shorter. The
+    first bit is set for a positive number. A negative one has all bits inverted.
     """
     whole = precision - scale
     groups = [count for count in (whole % 9, *[9] * (whole // 9 + scale // 9), scale % 9) if count]
@@ -180,7 +180,7 @@ def date(data: bytes, at: int) -> tuple[int | None, int]:
 
 
 def temporal(kind: Kind, places: int) -> Reader:
-    """Reads a DATETIME, TIMESTAMP or TIME with `places` digits after the seconds."""
+    """Returns a function that reads a DATETIME, TIMESTAMP or TIME with `places` digits after the seconds."""
     fraction_bytes = (places + 1) // 2
     size = {Kind.DATETIME: 5, Kind.TIMESTAMP: 4, Kind.TIME: 3}[kind] + fraction_bytes
     zero = 0 if kind is Kind.TIMESTAMP else 1 << (8 * size - 1)
@@ -203,7 +203,10 @@ def temporal(kind: Kind, places: int) -> Reader:
 
 
 def string(length_bytes: int, collation: int, *, padded_to: int = 0, is_compressed: bool = False) -> Reader:
-    """Reads text or bytes after their length. The binlog leaves out the zeros at the end of a BINARY(`padded_to`)."""
+    """Returns a function that reads text or bytes with a length prefix from a row in the binlog.
+
+    Bytes are padded with zeros to the length `padded_to`, because the binlog omits the trailing zeros of a BINARY.
+    """
     decode = None if collation == BINARY else text_decoder(collation)
 
     def read(data: bytes, at: int) -> tuple[str | bytes, int]:
@@ -216,13 +219,13 @@ def string(length_bytes: int, collation: int, *, padded_to: int = 0, is_compress
 
 
 def one_of(size: int, members: Sequence[str]) -> Reader:
-    """Reads an ENUM. Number 0 is the empty text, which MariaDB stores for an invalid value."""
+    """Returns a function that reads an ENUM. Number 0 is the empty text, which MariaDB stores for an invalid value."""
     values = ("", *members)
     return lambda data, at: (values[int.from_bytes(data[at : at + size], "little")], at + size)
 
 
 def some_of(size: int, members: Sequence[str]) -> Reader:
-    """Reads a SET."""
+    """Returns a function that reads a SET from a row in the binlog, as a list of its members."""
 
     def read(data: bytes, at: int) -> tuple[list[str], int]:
         mask = int.from_bytes(data[at : at + size], "little")

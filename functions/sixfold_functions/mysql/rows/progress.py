@@ -17,7 +17,7 @@ def topic_of(name: str) -> TopicSpec:
 
 
 async def load(process: Process, database: DatabaseDefined) -> list[TableProgress]:
-    """Returns the progress of each of `database.rows`. Raises BusError."""
+    """Returns how far the changes of each subscribed table of `database` are published. Raises BusError."""
     if not database.rows:
         return []
     bus, spec = process.require_bus(), topic_of(database.name)

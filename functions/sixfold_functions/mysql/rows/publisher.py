@@ -47,7 +47,7 @@ _NO_COLUMNS = Table((), ())
 
 
 class _Reached(Exception):  # noqa: N818 (no error)
-    """Ends reading at the wanted transaction."""
+    """Raised to stop reading the log when the wanted transaction is reached. It is not an error."""
 
 
 class _UnknownPrepareError(Exception):
@@ -167,9 +167,9 @@ class Publisher:
         await self._checkpoint()
 
     async def _durable(self, gtid: Gtid) -> None:
-        """Waits until the log has `gtid`, because a server shows DDL before it is durable.
+        """Waits until the transaction `gtid` is durable in the log. Raises PositionError if it never will be.
 
-        Raises PositionError if the log will never have it.
+        This is needed because a server makes schema changes (DDL) visible before they are durable.
         """
 
         async def stop(_: Batch) -> None:

@@ -92,7 +92,7 @@ def _strings(data: bytes, at: int, count: int) -> tuple[list[bytes], int]:
 
 
 class _Description:
-    """The parts of a table map, by the index of the column."""
+    """A parsed table map event of the binlog: the names, types and collations of a table's columns, and its key."""
 
     def __init__(self, body: bytes) -> None:
         types, at = _string(body, _name(body)[1])

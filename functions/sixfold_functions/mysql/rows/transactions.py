@@ -36,7 +36,7 @@ _STATEMENT_CHARS_MAX = 1 << 20
 
 
 class Statement:
-    """A QUERY event."""
+    """An SQL statement from a QUERY event of the binlog."""
 
     def __init__(self, event: bytes) -> None:
         text = binlog.statement_of(event)
@@ -77,7 +77,7 @@ def _unquoted(token: str) -> str:
 
 
 class Spool:
-    """The events of one transaction. Most of a large one is in an encrypted file in `folder`."""
+    """Buffers the binlog events of one transaction. A large transaction overflows to an encrypted file in `folder`."""
 
     def __init__(self, keys: Keys, folder: Path) -> None:
         self._keys = keys

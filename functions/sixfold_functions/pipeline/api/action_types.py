@@ -72,7 +72,7 @@ def find(known: Catalog, type_id: Mapping[str, str]) -> Document | None:
 
 
 def described(type_id: Mapping[str, str]) -> str:
-    """Returns a type as AWS's errors name it."""
+    """Formats the id of an action type or a rule type as it appears in AWS's error messages."""
     kind = "RuleType" if type_id["category"] == "Rule" else "ActionType"
     parts = (f"{each.title()}: '{type_id[each]}'" for each in ("category", "provider", "owner", "version"))
     return f"{kind} ({', '.join(parts)})"

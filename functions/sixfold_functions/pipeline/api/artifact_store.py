@@ -70,7 +70,7 @@ async def credentials_of(process: Process, job: str) -> dict[str, str]:
 
 
 def key_of(run: Run, artifact: str) -> str:
-    """Returns the key of an input or an output. It is the same for all jobs of a run."""
+    """Returns the S3 key of an input or output artifact. The key stays the same if the run gets a new job."""
     return f"{run.id}/{artifact}"
 
 

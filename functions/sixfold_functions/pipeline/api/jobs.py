@@ -72,7 +72,7 @@ async def _nonce(process: Process, job: str, salt: str) -> str:
 
 
 def _open_deliveries(_process: Process) -> dict[str, float]:
-    """Opens the map from a job's id to the time of its last delivery, on the monotonic clock."""
+    """Creates the empty map from a job's id to the monotonic time when a worker last received that job."""
     return {}
 
 
@@ -117,7 +117,10 @@ async def _poll(request: Request) -> Result:
 
 
 async def _admit(process: Process, execution: Execution, run: Run, type_key: str) -> bool:
-    """Returns whether a worker may get the job of a run. If not, it fails the run."""
+    """Returns whether the pipeline may use the custom action type `type_key`, so that a worker may get the job.
+
+    If it may not, reports `run` as failed. Only pipelines from a `pipeline.yaml` are checked.
+    """
     if not execution.in_file:
         return True
     try:
@@ -132,7 +135,7 @@ async def _admit(process: Process, execution: Execution, run: Run, type_key: str
 
 
 async def _job(request: Request, quote: str = "") -> tuple[Execution, Run]:
-    """Checks the permission and returns the call's job. Raises AwsError."""
+    """Checks the caller's permission, and returns the execution and the run of the call's `jobId`. Raises AwsError."""
     await request.allow("*")
     job = request.given["jobId"]
     found = artifact_store.find_job(await client.history(request.process), job)

@@ -23,7 +23,10 @@ _PASSED_TO = {"iam:PassedToService": ("codepipeline.amazonaws.com",)}
 
 
 async def _checked(request: Request) -> Document:
-    """Returns the call's declaration with its defaults. Raises AwsError. Roles are checked first."""
+    """Validates the pipeline declaration in the request, and returns it with its defaults filled in.
+
+    Its IAM roles are checked before its structure. Raises AwsError.
+    """
     pipeline = declaration.with_defaults(request.given["pipeline"])
     roles = declaration.roles_of(pipeline)
     for arn in roles:

@@ -46,7 +46,11 @@ _UNRECORDED = frozenset(
 
 
 class Request(iam.ApiCall):
-    """One call. An operation calls `allow` before it reveals anything. It changes things with `commit` and `send`."""
+    """One call of CodePipeline's API, with its caller and the catalog of pipelines.
+
+    An operation must check the permission with `allow` before it reveals anything. It makes changes with `commit` and
+    `send`.
+    """
 
     def __init__(self, gateway: Gateway, call: Call, recorder: iam.Recorder, known: catalog.Catalog) -> None:
         super().__init__(gateway.process, call, recorder)

@@ -19,7 +19,7 @@ def listed(tags: Mapping[str, str]) -> list[dict[str, str]]:
 
 
 async def of_creation(request: Request, resource: str, what: str, kept: Mapping[str, str] | None = None) -> Change:
-    """Returns the change that gives a new resource the tags of the call.
+    """Returns the catalog change that stores the request's tags for a new resource.
 
     Tags can grant access, so setting them needs the permission `TagResource`.
     """

@@ -33,7 +33,7 @@ class ArtifactError(errors.SixfoldError):
 
 @dataclass(frozen=True, kw_only=True)
 class Selection:
-    """Files of a build. In a pattern, `*` and `?` match anything except `/`, and `**` any number of folders."""
+    """Glob patterns that select files of a build. `*` and `?` do not match `/`; `**` matches any number of folders."""
 
     files: tuple[str, ...]
     base_directory: str = "."

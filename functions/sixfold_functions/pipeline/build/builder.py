@@ -71,7 +71,7 @@ class BuildError(errors.SixfoldError):
 
 
 def report_of(work: Work, status: str, **fields: Any) -> ActionReported:
-    """Returns a report about the run of `work`."""
+    """Creates the event that reports the `status` of the build `work` to its pipeline."""
     return ActionReported(pipeline=work.pipeline, execution=work.execution, run=work.run, status=status, **fields)
 
 
@@ -164,7 +164,7 @@ class Build:
         return report_of(self._work, SUCCEEDED, summary=summary, variables=variables, artifacts=packed, starts=starts)
 
     async def _run(self) -> tuple[dict[str, str], dict[str, Artifact]]:
-        """Returns the output variables and artifacts."""
+        """Runs the build within its time limit. Returns its output variables and artifacts."""
         self._options = options = buildspec.options_of(self._work.action)
         self._inputs = _inputs(self._work)
         await self._permit()
@@ -492,7 +492,7 @@ async def _stoppable(work: Callable[[artifacts.Check], T]) -> T:
 
 
 def _inputs(work: Work) -> dict[str, Artifact]:
-    """Returns the inputs, the working copy first."""
+    """Returns a build's input artifacts by name. The first is the primary source, in which the commands run."""
     primary = work.action.configuration.get("PrimarySource")
     if primary and primary not in work.inputs:
         raise buildspec.ConfigurationError(

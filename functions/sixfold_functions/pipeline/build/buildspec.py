@@ -135,7 +135,10 @@ def parse(text: bytes, file: str = FILE) -> Buildspec:
 def _fields(
     value: Value | None, known: tuple[str, ...], notes: list[str], required: tuple[str, ...] = ()
 ) -> dict[str, Value]:
-    """Returns the values that are not empty. An unsupported key raises an error or adds a warning to `notes`."""
+    """Returns the entries of a YAML mapping in a buildspec, without optional ones that are empty.
+
+    An unsupported key raises an error. A key that has no effect adds a warning to `notes`.
+    """
     if value is None:
         return {}
     for key, each in value.entries().items():
@@ -231,9 +234,9 @@ def _checked(value: Value, check: Callable[[str], str], text: str) -> str:
 
 
 def cache_path(pattern: str) -> str:
-    """Returns a cached path as `work/…` or `home/…`. Raises ConfigurationError.
+    """Converts a buildspec's cache pattern to a path that starts with `work/` or `home/`. Raises ConfigurationError.
 
-    CodeBuild's builds have the home `/root`, and name a folder as `FOLDER/**/*`.
+    Accepts CodeBuild's conventions: `/root` is the home folder, and `FOLDER/**/*` means the whole folder.
     """
     path = re.sub(r"(/\*\*?)+/?$", "", pattern[:1000])
     home = re.match(r"(~|/root|\$HOME|\$\{HOME\})/", path)
@@ -261,7 +264,10 @@ def _exported(name: str) -> str:
 
 
 def options_of(action: Action) -> BuildOptions:
-    """Returns the validated options of an action: its `build`, or else its configuration. Raises ConfigurationError."""
+    """Returns the validated build options of an action. Raises ConfigurationError.
+
+    They come from `action.build` if it is set, otherwise from `action.configuration`.
+    """
     options = action.build or _configured(action)
     for name, (least, most) in RANGES.items():
         if not least <= getattr(options, name) <= most:

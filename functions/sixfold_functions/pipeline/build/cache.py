@@ -99,7 +99,10 @@ class Cache:
         await folders.in_thread(_evict, entry.parent)
 
     async def _is_on_its_ref(self) -> bool:
-        """Returns whether the commit is on its ref. Other commits must not write to that ref's cache."""
+        """Returns whether the built commit is in the history of the build's branch or tag.
+
+        Builds of other commits must not write to the cache of that branch or tag.
+        """
         origin = self._work.origin
         if origin is None or origin.pull_request or not origin.ref:
             return True

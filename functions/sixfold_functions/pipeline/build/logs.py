@@ -82,7 +82,7 @@ class BuildLog:
 
 
 def start_of_partial(data: bytes, wanted: bytes) -> int:
-    """Returns the index where a prefix of `wanted` starts at the end of `data`; `len(data)` if there is none."""
+    """Finds an incomplete `wanted` at the end of `data`. Returns its start index, or `len(data)` if there is none."""
     start = max(0, len(data) - len(wanted) + 1)
     while (start := data.find(wanted[:1], start)) >= 0:
         if wanted.startswith(data[start:]):

@@ -164,7 +164,7 @@ class Shell:
                 await asyncio.wait_for(reading, _DRAIN_S)
 
     def _answer(self, text: str) -> str:
-        """Returns the command that answers with `text`, in which the shell expands variables."""
+        """Returns a shell command that sends `text` back to this process. The shell expands the variables in `text`."""
         return f"printf '%s%s\\0' '{self._marker}' \"{text}\" >&9"
 
     def _send(self, line: str) -> None:
@@ -184,7 +184,10 @@ class Shell:
         return answer
 
     async def _read(self, source: int) -> None:
-        """Writes the output to the log, and queues the answers in it. Queues None at its end."""
+        """Reads the shell's output from the pipe `source`, and writes it to the log.
+
+        Exit codes and values, which follow a marker, go to a queue instead. When the pipe closes, None is queued.
+        """
         # Avoid `connect_read_pipe`: uvloop 0.24 closes its descriptor twice, which can close another thread's file.
         loop, readable, marker, data = asyncio.get_running_loop(), asyncio.Event(), self._marker.encode(), b""
         os.set_blocking(source, False)
@@ -214,7 +217,7 @@ class Shell:
 
 
 def _quoted(text: str) -> str:
-    """Returns `text` as one word on one line."""
+    """Quotes `text` for the shell as one word without line breaks. Newlines become the variable `$_newline`."""
     return '"$_newline"'.join(map(shlex.quote, text.replace("\0", "").split("\n")))
 
 

@@ -56,7 +56,10 @@ def _find(known: History, which: str, fits: Callable[[Execution], object] = lamb
 def _found(
     known: History, which: str, fits: Callable[[Execution], object] = lambda _: True, what: str = ""
 ) -> Execution:
-    """Returns an execution. Raises UsageError if none fits; `what` describes `fits` in that message."""
+    """Returns the execution that the command-line argument `which` names, if it meets the condition `fits`.
+
+    Otherwise raises UsageError. `what` describes the condition in that message.
+    """
     found, pipeline = _find(known, which, fits), known.pipeline(which.partition("/")[0])
     if found is not None and fits(found):
         return found

@@ -1,4 +1,7 @@
-"""`sixfold pipeline connect`, `connections` and `disconnect`. Mount `app` without a name."""
+"""The commands `sixfold pipeline connect`, `connections` and `disconnect`.
+
+Add the Typer `app` to its parent without a name, so that these are direct subcommands of `sixfold pipeline`.
+"""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ _TOKEN = re.compile(r"[!-~]{1,4096}")
 
 
 class Connection(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
-    """An entry of the catalog. Its key is `repository`."""
+    """Connects a repository at GitHub or Bitbucket to its local mirror. The catalog stores it under `repository`."""
 
     repository: str
     """Name of the local mirror."""

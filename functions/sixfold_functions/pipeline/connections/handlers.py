@@ -33,7 +33,10 @@ class Seen(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def change_after(seen: Seen | None, reported: RemotePullRequest, digest: str) -> str | None:
-    """Returns the change to publish; empty if commit and state are as before; None for an old or repeated delivery."""
+    """Compares a webhook about a pull request with its last known state, and returns the kind of change to publish.
+
+    Returns "" if its commit and state have not changed, and None if the webhook is outdated or repeated.
+    """
     if seen is None:
         return reported.change
     if reported.updated_at_ms < seen.updated_at_ms or digest in seen.digests:

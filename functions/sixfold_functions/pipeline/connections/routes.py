@@ -13,7 +13,10 @@ from sixfold.publisher import Publisher
 
 
 def routes(gateway: Gateway) -> Sequence[Route]:
-    """Returns the route. It stores what has changed and answers at once; the function `pipeline.mirror` fetches."""
+    """Returns the HTTP route that receives webhooks from GitHub and Bitbucket.
+
+    The route only publishes what has changed, and answers at once. The function `pipeline.mirror` fetches the commits.
+    """
     process = gateway.process
     publisher = Publisher(process.require_bus(), source="/pipeline/connections", clock=process.clock)
 

@@ -69,7 +69,10 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def sealed_name(self) -> str:
-        """The object's name for encryption. It is authenticated, so a changed header makes the decryption fail."""
+        """A text with the object's volume, LSNs and times, to which the encryption of its blocks is bound.
+
+        If one of these is changed in the header, the decryption fails.
+        """
         return f"backup of {self.volume}, LSN {self.first_lsn} to {self.last_lsn}, {self.first_ms} to {self.last_ms} ms"
 
     def piece(self, level: int, size: int = 0) -> Piece:
