@@ -53,7 +53,10 @@ class State:
         self._ids: dict[str, int] = {}
 
     def apply(self, event: Event) -> None:
-        """Applies an event from the registry's topic. Rejects it if another event has the same or a newer revision."""
+        """Applies an event from the registry's topic.
+
+        If its subject already has the same or a newer revision, the event is only added to `rejected`.
+        """
         if isinstance(event, SchemaRegistered):
             known = self.schemas.get(event.schema_id)
             if known is not None and known.guid != event.guid:

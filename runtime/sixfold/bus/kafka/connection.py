@@ -86,9 +86,9 @@ async def check_advertised(servers: str, client: Any, timeout_s: float) -> None:
 
 
 async def reach(named: str, timeout_s: float, names_s: float) -> None:
-    """Resolves the name and connects to `host:port`.
+    """Checks that the broker `named` (`host:port`) accepts a connection. Raises OSError if it does not.
 
-    Raises OSError, and TimeoutError after either timeout.
+    Raises TimeoutError if the DNS lookup takes longer than `names_s`, or connecting takes longer than `timeout_s`.
     """
     host, port, _ = conn.get_ip_port_afi(named)
     async with asyncio.timeout(names_s):

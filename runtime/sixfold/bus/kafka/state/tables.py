@@ -173,9 +173,10 @@ class Tables:
         self._reflected.clear()
 
     async def restore(self, logs: Logs, written: Mapping[TopicPartition, int]) -> int:
-        """Restores the replicas of these changelogs to their current ends. Returns the number of rows read.
+        """Reads the changelog partitions `logs` to their ends, into the local tables. Returns the number of rows read.
 
-        `written` has offsets that are known to exist. It waits until the brokers report ends above them.
+        `written` has an offset for each partition that is known to exist. The call first waits until the broker's end
+        offset is above it.
         """
         spans = await self.restorer.spans(logs, written)
         watch = RestoreProgress(self._clock, self._group)
