@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import datetime
-import zoneinfo
 from dataclasses import dataclass
-
-import cronsim
 
 from sixfold import errors
 
@@ -27,6 +24,10 @@ class Cron:
     """Name in the IANA time zone database, for example `Europe/Berlin`."""
 
     def __post_init__(self) -> None:
+        import zoneinfo  # here, because most commands use no cron expression
+
+        import cronsim
+
         try:
             zoneinfo.ZoneInfo(self.timezone)
         except (zoneinfo.ZoneInfoNotFoundError, ValueError, OSError) as error:
@@ -47,6 +48,10 @@ class Cron:
 
         Raises CadenceError if none follows within 50 years.
         """
+        import zoneinfo
+
+        import cronsim
+
         after = datetime.datetime.fromtimestamp(after_ms / 1000, zoneinfo.ZoneInfo(self.timezone))
         try:
             found = next(cronsim.CronSim(self.expression, after))

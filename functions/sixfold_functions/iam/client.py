@@ -11,8 +11,8 @@ import html
 import os
 import re
 import uuid
+from typing import TYPE_CHECKING
 
-import httpx
 from msgspec.structs import replace
 
 from sixfold import errors
@@ -54,6 +54,9 @@ from sixfold_functions.iam.sts.sessions import (
     secret,
 )
 from sixfold_functions.policy import trust_policy
+
+if TYPE_CHECKING:
+    import httpx
 
 __all__ = [
     "FEDERATED",

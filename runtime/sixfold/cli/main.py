@@ -9,7 +9,7 @@ import importlib
 import os
 import sys
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
@@ -63,7 +63,7 @@ class LazyGroup(typer.core.TyperGroup):
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         if (verb := self.verb(args[0])) is not None:
-            return args[0], load(args[0], verb, *args[1:2]), args[1:]
+            return args[0], load(args[0], verb, args[1:], has_apps=bool(ctx.params.get("app"))), args[1:]
         names: dict[str, Any] = dict.fromkeys(self.verbs())  # the names are sufficient for "did you mean"
         self.commands = names
         return super().resolve_command(ctx, args)
@@ -80,7 +80,7 @@ class LazyGroup(typer.core.TyperGroup):
 def _import_structlog() -> None:
     """Imports structlog without Rich's modules for tracebacks.
 
-    These would import Pygments and attrs, which takes longer than most commands run. Our logs never use them.
+    These would import Pygments and attrs, which take 30 ms and 2 MB. Our logs never use them.
     """
     hidden = [name for name in ("rich.pretty", "rich.traceback") if name not in sys.modules]
     sys.modules.update(dict.fromkeys(hidden))  # type: ignore[arg-type]  # None: it cannot be imported
@@ -89,12 +89,14 @@ def _import_structlog() -> None:
         del sys.modules[name]
 
 
-def load(name: str, verb: Verb, next_word: str = "") -> Any:
+def load(name: str, verb: Verb, words: Sequence[str] = (), *, has_apps: bool = False) -> Any:
     """Imports and builds the command `name`, which `verb` describes.
 
-    `next_word` is the word after `name` on the command line. If it names a subcommand, only that one is built.
+    `words` follow `name` on the command line. If the first one names a subcommand, only that one is built. `has_apps`
+    is whether the global option `--app` is set.
     """
-    if name not in _SERVING:
+    has_apps = has_apps or any(word.partition("=")[0] == "--app" for word in words)
+    if name != "run" and not (name == "up" and has_apps):  # users' code may use all of structlog
         _import_structlog()
     module_name, _, attribute = verb.reference.partition(":")
     value = getattr(importlib.import_module(module_name), attribute)
@@ -102,7 +104,7 @@ def load(name: str, verb: Verb, next_word: str = "") -> Any:
         gc.freeze()  # otherwise the next collections would look at everything that was imported
     gc.enable()  # `main` disabled it
     if isinstance(value, typer.Typer):
-        command: Any = typer.main.get_group(_narrowed(value, next_word))
+        command: Any = typer.main.get_group(_narrowed(value, words[0] if words else ""))
         command.name = name
         command.help = command.help or verb.summary
         return command
@@ -128,7 +130,7 @@ def _narrowed(group: typer.Typer, name: str) -> typer.Typer:
 
 
 _SERVING = ("up", "run")
-"""Commands that run users' code, which may use all of structlog."""
+"""Commands that keep running. They freeze their objects themselves, after all imports."""
 _SYSTEM = "The system"
 _EVENTS = "Events and functions"
 _CAPABILITIES = "Capabilities"

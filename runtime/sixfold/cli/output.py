@@ -15,6 +15,7 @@ import typer
 from rich.cells import cell_len
 from rich.console import Console, Group, RenderableType
 from rich.markup import escape
+from rich.segment import Segment, Segments
 from rich.table import Column, Table
 from rich.text import Text
 
@@ -95,9 +96,9 @@ def plain(text: str) -> str:
 
 
 def literal(text: str) -> str:
-    """Markup that shows `text` literally, for text from other users.
+    """Escapes brackets and control characters, so that Rich prints `text` literally and not as markup.
 
-    Escapes brackets and control characters.
+    Use it for text that other users wrote.
     """
     return escape(plain(text))
 
@@ -120,7 +121,10 @@ JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON for machine
 
 
 def leave_quietly() -> NoReturn:
-    """Exits with the code for SIGPIPE, without a message, when the reader has gone (`| head`)."""
+    """Exits without a message, with the exit code for SIGPIPE.
+
+    Call it when the program that reads the output has closed the pipe, as `head` does.
+    """
     # Discard buffered output; otherwise the interpreter would report an error at its exit.
     os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
     raise typer.Exit(141)
@@ -218,7 +222,7 @@ def _room(column: Column) -> int:
 
 
 def merge_rows(table: Table) -> Table:
-    """Joins all rows of `table` into one row of many lines. It looks the same, but Rich draws it three times faster.
+    """Joins all rows of `table` into one row of many lines. It looks the same, but Rich draws it much faster.
 
     Returns `table` itself if a cell has markup or needs several lines. Only the settings of the columns are kept.
     """
@@ -229,7 +233,13 @@ def merge_rows(table: Table) -> Table:
     if not table.rows or not is_plain or width > console.width:
         return table
     merged = Table(*(column.copy() for column in table.columns))
-    merged.add_row(*("\n".join(cells[1:]) for cells in columns))
+    blocks = []
+    for column, cells in zip(merged.columns, columns, strict=True):
+        # With a fixed width and finished lines, Rich neither measures nor wraps the cells.
+        column.width = width = max(column.min_width or 0, *map(cell_len, cells))
+        lines = [" " * (width - cell_len(cell)) + cell if column.justify == "right" else cell for cell in cells[1:]]
+        blocks.append(Segments([Segment("\n".join(lines) + "\n")]))
+    merged.add_row(*blocks)
     return merged
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import collections
 import contextlib
 import datetime
@@ -147,6 +148,8 @@ AllOption = Annotated[
     bool, typer.Option("--all", help="With --app, include the topics of the whole system, as `sixfold up` needs them.")
 ]
 _COLOURS = {"create": "green", "change": "yellow", "grow": "yellow", "conflict": "red"}
+_TOPICS_AT_ONCE = 32
+"""Topics whose offsets are read together. On the embedded bus, their lags then share one list of all topics."""
 
 
 @app.callback()
@@ -183,7 +186,11 @@ async def _topics(ctx: typer.Context) -> list[dict[str, Any]]:
         waiting = collections.Counter[str]()
         for partition, records in (await opened.in_transaction(list(topics))).items():
             waiting[partition.topic] += records
-        return [await _topic(opened, spec, consumed, waiting[name]) for name, spec in sorted(topics.items())]
+        names, rows = sorted(topics), []
+        for at in range(0, len(names), _TOPICS_AT_ONCE):
+            some = names[at : at + _TOPICS_AT_ONCE]
+            rows += await asyncio.gather(*(_topic(opened, topics[name], consumed, waiting[name]) for name in some))
+        return rows
 
 
 async def _topic(

@@ -58,7 +58,6 @@ def fork_server(
     ours, theirs = socket.socketpair()
     log.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     output = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
-    _freeze()
     parent, pid = os.getpid(), os.fork()
     if pid:
         theirs.close()
@@ -85,7 +84,6 @@ def main() -> None:
         sys.exit(
             f"{threads} threads run after the imports, and a fork would keep one; an installed capability starts them"
         )
-    _freeze()
     serve_and_run(channel)
 
 
@@ -104,6 +102,7 @@ def _freeze() -> None:
     gc.collect()
     _FILLERS.extend(_fillers())
     gc.freeze()
+    gc.enable()
     with contextlib.suppress(AttributeError):  # only glibc has this function
         ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)  # otherwise each thread keeps some free memory of its own
 
@@ -149,8 +148,10 @@ def serve_and_run(channel: socket.socket) -> None:
 def preload(only: Sequence[str], modules: Sequence[str]) -> None:
     """Imports what the system's processes run: `modules`, and the code of the capabilities `only` (all if empty).
 
-    Errors in capabilities are only printed here. The process that needs the code raises them again.
+    Then freezes the memory for forks. Errors in capabilities are only printed here. The process that needs the code
+    raises them again.
     """
+    gc.disable()  # until `_freeze`; collections would take a sixth of the time of the imports
     for module in (*_MODULES, *modules):
         importlib.import_module(module)
     known = capability.installed(only=only)
@@ -168,6 +169,7 @@ def preload(only: Sequence[str], modules: Sequence[str]) -> None:
         prepare_shared_memory(known)
     except Exception:
         traceback.print_exc()
+    _freeze()
 
 
 def prepare_shared_memory(known: capability.Catalog) -> None:

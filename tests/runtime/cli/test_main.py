@@ -30,6 +30,7 @@ SLOW = {
     "apsw": "SQLite, for the process that owns the embedded bus",
     "avro": "comparison of schemas",
     "botocore": "AWS's models, for the gateway",
+    "cronsim": "cron expressions",
     "cryptography": "encryption",
     "dulwich": "Git repositories",
     "fastavro": "encoding of events",
@@ -73,6 +74,7 @@ def test_the_help_lists_all_commands_without_importing_them() -> None:
         ("functions", set()),
         ("deploy list", {"fastavro"}),
         ("kms status", {"fastavro", "cryptography"}),
+        ("up --dry-run", set()),
     ],
 )
 async def test_a_command_imports_only_what_it_uses(sixfold: Sixfold, command: str, used: set[str]) -> None:
@@ -113,6 +115,23 @@ def test_a_system_that_was_killed_says_nothing_of_functions(sixfold: Sixfold) ->
     names = {each["name"] for each in sixfold.json("functions")}
     assert "of-yesterday" not in names
     assert "pipeline.source" in names
+
+
+@pytest.mark.parametrize("words", ["--app {} up --dry-run", "up --dry-run --app {}", "up --dry-run --app={}"])
+def test_functions_of_users_get_all_of_structlog(words: str, tmp_path: Path) -> None:
+    _, modules = imports("--data-dir", str(tmp_path), *words.format("sixfold_functions.git.triggers").split())
+    assert "rich.traceback" in modules
+
+
+def test_the_fork_server_holds_no_library_that_its_capabilities_rarely_use() -> None:
+    program = (
+        "import gc, sys; from sixfold.supervisor import forkserver, spawn\n"
+        "forkserver.preload(['git', 'pipeline'], spawn.GATEWAY); print(gc.isenabled(), *sys.modules)"
+    )
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    collects, *modules = done.stdout.split()
+    assert (collects, done.stderr) == ("True", "")
+    assert not {"httpcore", "httpx", "joserfc"} & {*modules}
 
 
 def test_a_worker_starts_without_the_library_that_compares_schemas() -> None:

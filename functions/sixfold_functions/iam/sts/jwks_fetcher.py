@@ -15,10 +15,9 @@ import re
 import ssl
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
-import httpx
 import structlog
 
 from sixfold import clock as clocks
@@ -26,6 +25,9 @@ from sixfold.process import Process
 from sixfold_functions.iam import directory
 from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts import oidc
+
+if TYPE_CHECKING:
+    import httpx
 
 FRESH_S_MIN, FRESH_S_DEFAULT, FRESH_S_MAX = 300.0, 600.0, 900.0
 """Minimum, default and maximum of the time after which an issuer's keys are fetched again (`max-age` of its
@@ -98,6 +100,8 @@ class JwksClient:
             return kept.keys
 
     async def _fetch(self, url: str) -> tuple[oidc.KeySet, float]:
+        import httpx  # most systems have no such issuer, and need not load it
+
         if wrong := directory.unreachable(url):
             raise FetchError(wrong)
         verify: ssl.SSLContext | bool = self._verify or True

@@ -12,15 +12,13 @@ import json
 import re
 import warnings
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
-
-from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
-from joserfc import jws
-from joserfc.errors import JoseError, SecurityWarning
-from joserfc.jwk import ECKey, OKPKey, RSAKey
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.policy import condition_keys
+
+if TYPE_CHECKING:  # joserfc needs 3 MB, and a system without issuers never uses it
+    from joserfc.jwk import ECKey, OKPKey, RSAKey
 
 # JSON Web Key Sets of issuers. Only public signature keys are accepted, each for one algorithm.
 #
@@ -32,11 +30,8 @@ KEYS_MAX = 50
 RSA_BITS_MIN, RSA_BITS_MAX = 2048, 8192
 
 _PRIVATE = {"d", "p", "q", "dp", "dq", "qi", "oth", "k"}
-_KINDS: dict[tuple[str, str], tuple[str, type[RSAKey | ECKey | OKPKey]]] = {
-    ("RSA", ""): ("RS256", RSAKey),
-    ("EC", "P-256"): ("ES256", ECKey),
-    ("OKP", "Ed25519"): ("EdDSA", OKPKey),
-}
+_ALGORITHMS = {("RSA", ""): "RS256", ("EC", "P-256"): "ES256", ("OKP", "Ed25519"): "EdDSA"}
+"""The algorithm of a key, by its `kty` and `crv`."""
 
 
 class MalformedKeySetError(ValueError):
@@ -93,12 +88,16 @@ def _is_other(raw: Any) -> bool:
     """Returns whether the JSON Web Key `raw` is a public key of an unsupported type or algorithm."""
     if not isinstance(raw, dict) or _PRIVATE & set(raw):
         return False
-    kind = _KINDS.get((str(raw.get("kty", "")), str(raw.get("crv", ""))))
-    return kind is None or raw.get("alg", kind[0]) not in (kind[0], "Ed25519" if kind[0] == "EdDSA" else kind[0])
+    name = _ALGORITHMS.get((str(raw.get("kty", "")), str(raw.get("crv", ""))))
+    return name is None or raw.get("alg", name) not in (name, "Ed25519" if name == "EdDSA" else name)
 
 
 def _key(index: int, raw: Any) -> PublicKey | None:
     """Parses one JSON Web Key. Returns None if the key is not for verifying signatures. Raises MalformedKeySetError."""
+    from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
+    from joserfc.errors import JoseError, SecurityWarning
+    from joserfc.jwk import ECKey, OKPKey, RSAKey
+
     if not isinstance(raw, dict):
         raise MalformedKeySetError(f"key {index}: expected an object, found {type(raw).__name__}")
     if _PRIVATE & set(raw):
@@ -110,22 +109,22 @@ def _key(index: int, raw: Any) -> PublicKey | None:
         raise MalformedKeySetError(f"key {index}: expected strings as kty and crv, and a list as key_ops")
     if raw.get("use", "sig") != "sig" or "verify" not in operations:
         return None
-    kind = _KINDS.get((raw.get("kty", ""), raw.get("crv", "")))
-    if kind is None:
+    algorithm = _ALGORITHMS.get((raw.get("kty", ""), raw.get("crv", "")))
+    if algorithm is None:
         raise MalformedKeySetError(
             f"key {index}: kty {raw.get('kty')!r}, crv {raw.get('crv')!r}; expected RSA, EC P-256 or OKP Ed25519"
         )
-    algorithm, cls = kind
     if raw.get("alg", algorithm) not in (algorithm, "Ed25519" if algorithm == "EdDSA" else algorithm):
         raise MalformedKeySetError(f"key {index}: alg is {raw['alg']!r}, expected {algorithm} for a key of this kind")
     key_id = raw.get("kid")
     if key_id is not None and (not isinstance(key_id, str) or not key_id):
         raise MalformedKeySetError(f"key {index}: kid is not a string")
     material = {name: value for name, value in raw.items() if name in ("kty", "crv", "x", "y", "n", "e")}
+    classes: dict[str, type[RSAKey | ECKey | OKPKey]] = {"RSA": RSAKey, "EC": ECKey, "OKP": OKPKey}
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", SecurityWarning)  # small keys are rejected below
-            public = cls.import_key(material)
+            public = classes[raw["kty"]].import_key(material)
             native = public.public_key
     except (JoseError, ValueError, KeyError, TypeError) as error:
         raise MalformedKeySetError(f"key {index}: not a valid {raw['kty']} public key") from error
@@ -285,6 +284,9 @@ def check(signed: Signed, pinned: KeySet) -> None:
 
     Raises IamApiError (InvalidIdentityToken).
     """
+    from joserfc import jws
+    from joserfc.errors import JoseError, SecurityWarning
+
     key = pinned.find(signed.key_id, signed.algorithm)
     if key is None:
         raise _invalid("Couldn't retrieve verification key from your identity provider")
