@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import gc
 import os
 import signal
 from collections.abc import AsyncIterator, Iterator
@@ -37,6 +38,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if patience.PATIENCE != 1:
             item.add_marker(pytest.mark.timeout(timeout_s * patience.PATIENCE), append=False)
     items.sort(key=lambda item: -may_take_s[item.path])  # stable: the tests of a file stay in their order
+
+
+def pytest_collection_finish() -> None:
+    """All modules and tests stay until the end. Without this, each full garbage collection would look at them again."""
+    gc.freeze()
 
 
 def missing(reason: str) -> NoReturn:

@@ -31,6 +31,7 @@ INSTALLING = pytest.mark.timeout(900)  # the first time on a machine
 
 
 @INSTALLING
+@pytest.mark.slow
 def test_the_aws_command_line_uses_keys(say: Said, python_of: Callable[[str], str], key: str, tmp_path: Path) -> None:
     """As scripts have it: `file://` and `fileb://`, blobs in base64, an exit code and AWS's sentence for a refusal."""
     aws = (python_of(peers.AWSCLI), "-m", "awscli", "kms")
@@ -57,6 +58,7 @@ def test_the_aws_command_line_uses_keys(say: Said, python_of: Callable[[str], st
 
 
 @INSTALLING
+@pytest.mark.slow
 def test_tink_seals_by_its_own_aws_client(say: Said, python_of: Callable[[str], str], key: str) -> None:
     """Tink's `awskms` client in Python stands on boto3: direct, as an envelope, and for a keyset that is stored."""
     said = say(python_of(peers.TINK), PROGRAMS / "envelope.py", key)
@@ -66,6 +68,7 @@ def test_tink_seals_by_its_own_aws_client(say: Said, python_of: Callable[[str], 
 
 
 @INSTALLING
+@pytest.mark.slow
 def test_sops_keeps_a_file_of_secrets(say: Said, python_of: Callable[[str], str], key: str, tmp_path: Path) -> None:
     """Values are sealed and names are not; the file opens again, with the encryption context that it names."""
     python = python_of(peers.SOPS)
@@ -84,6 +87,7 @@ def test_sops_keeps_a_file_of_secrets(say: Said, python_of: Callable[[str], str]
 
 
 @INSTALLING
+@pytest.mark.slow
 def test_the_javascript_sdk_uses_keys(say: Said, node_modules: Path, key: str) -> None:
     """Another signer, another parser: times are times, blobs are bytes, refusals are its own classes of errors."""
     said = say("node", PROGRAMS / "calls.mjs", key, MODULES=str(node_modules))
@@ -96,6 +100,7 @@ def test_the_javascript_sdk_uses_keys(say: Said, node_modules: Path, key: str) -
 
 
 @INSTALLING
+@pytest.mark.slow
 def test_cosign_signs_by_a_key_that_it_makes(cloud: Cloud, guards: Path, say: Said, tmp_path: Path) -> None:
     """The signature holds for what was signed, by the key itself and by its public half alone."""
     release, signature = tmp_path / "release", tmp_path / "signature"

@@ -254,6 +254,7 @@ async def test_a_function_with_standby_copies_counts_what_they_lack(kafka: Bus, 
         await eventually(lambda: lags() == [0, None], "the one with copies has looked", 60)
 
 
+@pytest.mark.slow
 async def test_a_handler_that_blocks_longer_than_the_session_keeps_its_partition(kafka: Bus, tmp_path: Path) -> None:
     calls: list[tuple[int, int]] = []
 

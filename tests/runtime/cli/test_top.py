@@ -54,6 +54,7 @@ def system(sixfold: Sixfold, place: buses.Place, names: naming.Names) -> Iterato
         asyncio.run(names.delete_all(place))
 
 
+@pytest.mark.slow
 def test_top_and_status_show_the_state_of_each_function(
     system: Sixfold, place: buses.Place, names: naming.Names
 ) -> None:

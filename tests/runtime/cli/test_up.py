@@ -240,6 +240,7 @@ def _new_connections_are_answered_while_a_gateway_is_stopped_or_killed(sixfold: 
     assert sixfold.json("stop", "gateway") == dict.fromkeys(BOTH, "stopped")
 
 
+@pytest.mark.slow
 def test_several_gateways_share_a_port(sixfold: Sixfold) -> None:
     up = sixfold.start("up", "--port", "0", "--gateways", "2", "--without", "volume", "--without", "deploy.agent")
     until(up, "Next")
