@@ -1,10 +1,10 @@
-"""Settings of a load balancer (a catalog entry of the kind `balancer`), and its HAProxy configuration."""
+"""Settings of a load balancer (a catalog entry of the kind `balancer`), and requests to change its traffic."""
 
 from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
@@ -18,12 +18,6 @@ from sixfold_events.types.deploy import DeployCatalogChanged, TrafficChangeReque
 from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.traffic import haproxy, servers
 
-WAIT_S_MAX = 600
-CHECK_S = 5
-"""Time for an instance to answer one health check."""
-CONFIGURATION, SOCKET = "haproxy.cfg", "admin.sock"
-LISTEN_VARIABLE = "LISTEN_FD"
-"""Tells Sixfold's HAProxy the descriptor of its listening socket."""
 _PATH = re.compile(r"/[A-Za-z0-9._~/?=&%-]{0,200}")
 _POLL_S = 0.1
 
@@ -49,7 +43,7 @@ class Balancer(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
 
     def __post_init__(self) -> None:
         name, port = "1 to 100 letters, digits or . _ -", "1 to 65535"
-        seconds = f"more than 0 and at most {WAIT_S_MAX} seconds"
+        seconds = f"more than 0 and at most {haproxy.WAIT_S_MAX} seconds"
         tcp = haproxy.TCP_SOCKET.fullmatch(self.socket)
         reachable = 0 < int(tcp[2]) < 65536 if tcp else self.socket[:1] in ("", "/")
         for what, value, valid, expected in (
@@ -60,8 +54,8 @@ class Balancer(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
             ("the port", self.port, 0 < self.port < 65536, port),
             ("the instance port", self.instance_port, 0 < self.instance_port < 65536, port),
             ("the health path", self.health_path, _PATH.fullmatch(self.health_path), "a URL's path such as /health"),
-            ("the drain limit", self.drain_s, 0 < self.drain_s <= WAIT_S_MAX, seconds),
-            ("the health limit", self.health_s, 0 < self.health_s <= WAIT_S_MAX, seconds),
+            ("the drain limit", self.drain_s, 0 < self.drain_s <= haproxy.WAIT_S_MAX, seconds),
+            ("the health limit", self.health_s, 0 < self.health_s <= haproxy.WAIT_S_MAX, seconds),
         ):
             if not valid:
                 raise UsageError(f"{what} is {value!r:.120}; expected {expected}")
@@ -77,7 +71,7 @@ class Balancer(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
 
     def socket_in(self, data_dir: Path) -> str:
         """Returns the address of the runtime API."""
-        return self.socket or str(self.folder(data_dir) / SOCKET)
+        return self.socket or str(self.folder(data_dir) / haproxy.SOCKET)
 
     def lock(self, data_dir: Path) -> FileLock:
         """Returns the lock that blocks changes while a process of Sixfold's HAProxy starts.
@@ -100,43 +94,6 @@ def balancers(known: catalog.Catalog) -> dict[str, Balancer]:
 def endpoint(address: str, port: int) -> str:
     """Returns `IP:PORT` as HAProxy writes it."""
     return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
-
-
-def configuration(balancer: Balancer, wanted: Mapping[str, servers.Server]) -> bytes:
-    """Returns the configuration of Sixfold's HAProxy. A process that starts with it has the wanted state at once."""
-    lines = [
-        f"  server {name} {each.address} weight {each.weight} {servers.CHECK}{' disabled' * (each.state != 'ready')}\n"
-        for name, each in wanted.items()
-        if each.address and each.state != "removed"
-    ]
-    return f"""\
-# Sixfold writes this file and replaces it at each change.
-global
-  stats socket unix@{SOCKET} mode 600 level admin
-  hard-stop-after {round(balancer.drain_s * 1000)}ms
-
-defaults
-  mode http
-  # Only a request that no server has got goes to another one. Other retries could run it twice.
-  retries 3
-  retry-on conn-failure
-  option redispatch 1
-  # Without this, a reload closes idle connections while their clients send the next request.
-  option idle-close-on-response
-  option forwardfor
-  timeout connect 5s
-  timeout check {CHECK_S}s
-  timeout http-request 30s
-  timeout http-keep-alive 10s
-  timeout client {WAIT_S_MAX}s
-  timeout server {WAIT_S_MAX}s
-
-listen {balancer.backend}
-  bind "fd@${{{LISTEN_VARIABLE}}}"
-  balance roundrobin
-  option httpchk
-  http-check send meth GET uri {balancer.health_path} ver HTTP/1.1 hdr Host localhost
-{"".join(lines)}""".encode()
 
 
 def check_of(name: str) -> TrafficChangeRequested:

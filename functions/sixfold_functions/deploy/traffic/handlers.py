@@ -117,7 +117,7 @@ async def _ask_instances(balancer: Balancer, pool: Pool, known: catalog.Catalog,
 async def _probe(address: str, balancer: Balancer) -> str:
     """Runs the health check of an instance. Returns its status code or the error; empty if it is healthy."""
     try:
-        async with asyncio.timeout(balancers.CHECK_S):
+        async with asyncio.timeout(haproxy.CHECK_S):
             reader, writer = await asyncio.open_connection(address, balancer.instance_port)
             with contextlib.closing(writer):
                 writer.write(
@@ -148,8 +148,10 @@ async def _ask_haproxy(balancer: Balancer, pool: Pool, facts: Facts, ctx: Contex
 
 def _configure(balancer: Balancer, pool: Pool, ctx: Context) -> None:
     path, text = (
-        balancer.folder(ctx.data_dir) / balancers.CONFIGURATION,
-        balancers.configuration(balancer, pool.servers),
+        balancer.folder(ctx.data_dir) / haproxy.CONFIGURATION,
+        haproxy.configuration(
+            pool.servers, backend=balancer.backend, health_path=balancer.health_path, drain_s=balancer.drain_s
+        ),
     )
     if not path.exists() or path.read_bytes() != text:
         private_files.replace(path, text)

@@ -1,4 +1,7 @@
-"""A client of HAProxy's runtime API. Source: HAProxy 2.6, management guide, "Unix socket commands"."""
+"""HAProxy's configuration file, and a client of its runtime API.
+
+Source: HAProxy 2.6, management guide, "Unix socket commands".
+"""
 
 from __future__ import annotations
 
@@ -7,13 +10,19 @@ import contextlib
 import csv
 import os
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
 from sixfold.errors import SixfoldError
-from sixfold_functions.deploy.traffic.servers import Status
+from sixfold_functions.deploy.traffic.servers import CHECK, Server, Status
 
+WAIT_S_MAX = 600
+CHECK_S = 5
+"""Time for an instance to answer one health check."""
+CONFIGURATION, SOCKET = "haproxy.cfg", "admin.sock"
+LISTEN_VARIABLE = "LISTEN_FD"
+"""Tells Sixfold's HAProxy the descriptor of its listening socket."""
 TIMEOUT_S = 5.0
 """Time limit of one command."""
 ANSWER_BYTES_MAX = 16 << 20
@@ -31,6 +40,43 @@ class Reading(NamedTuple):
 
     pid: int
     servers: dict[str, Status]
+
+
+def configuration(wanted: Mapping[str, Server], *, backend: str, health_path: str, drain_s: float) -> bytes:
+    """Returns the configuration of Sixfold's HAProxy. A process that starts with it has the wanted state at once."""
+    lines = [
+        f"  server {name} {each.address} weight {each.weight} {CHECK}{' disabled' * (each.state != 'ready')}\n"
+        for name, each in wanted.items()
+        if each.address and each.state != "removed"
+    ]
+    return f"""\
+# Sixfold writes this file and replaces it at each change.
+global
+  stats socket unix@{SOCKET} mode 600 level admin
+  hard-stop-after {round(drain_s * 1000)}ms
+
+defaults
+  mode http
+  # Only a request that no server has got goes to another one. Other retries could run it twice.
+  retries 3
+  retry-on conn-failure
+  option redispatch 1
+  # Without this, a reload closes idle connections while their clients send the next request.
+  option idle-close-on-response
+  option forwardfor
+  timeout connect 5s
+  timeout check {CHECK_S}s
+  timeout http-request 30s
+  timeout http-keep-alive 10s
+  timeout client {WAIT_S_MAX}s
+  timeout server {WAIT_S_MAX}s
+
+listen {backend}
+  bind "fd@${{{LISTEN_VARIABLE}}}"
+  balance roundrobin
+  option httpchk
+  http-check send meth GET uri {health_path} ver HTTP/1.1 hdr Host localhost
+{"".join(lines)}""".encode()
 
 
 async def ask(socket: str, command: str) -> str:

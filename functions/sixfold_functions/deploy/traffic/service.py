@@ -23,6 +23,7 @@ from sixfold_events.type_registry import TypeRegistry
 from sixfold_functions import debian
 from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.traffic import balancer as balancers
+from sixfold_functions.deploy.traffic import haproxy
 from sixfold_functions.deploy.traffic.balancer import Balancer
 from sixfold_functions.deploy.traffic.haproxy import HAProxyError
 
@@ -102,12 +103,17 @@ async def _start(
     found, folder = await asyncio.to_thread(programs), balancer.folder(process.data_dir)
     prctl = ctypes.CDLL(None).prctl
     async with balancer.lock(process.data_dir).held(process.clock):
-        private_files.write_new(folder / balancers.CONFIGURATION, balancers.configuration(balancer, {}))
+        private_files.write_new(
+            folder / haproxy.CONFIGURATION,
+            haproxy.configuration(
+                {}, backend=balancer.backend, health_path=balancer.health_path, drain_s=balancer.drain_s
+            ),
+        )
         child = await asyncio.create_subprocess_exec(
-            *(found.path("haproxy"), "-db", "-f", str(folder / balancers.CONFIGURATION)),
+            *(found.path("haproxy"), "-db", "-f", str(folder / haproxy.CONFIGURATION)),
             *(("-sf", *(str(each.pid) for each in children)) if children else ()),
             cwd=folder,
-            env={**found.environment, balancers.LISTEN_VARIABLE: str(listener.fileno())},
+            env={**found.environment, haproxy.LISTEN_VARIABLE: str(listener.fileno())},
             pass_fds=[listener.fileno()],
             start_new_session=True,
             preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0),  # it must not outlive the service
