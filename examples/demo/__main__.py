@@ -26,7 +26,7 @@ from rich.table import Column, Table
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.cli import base, output, streams
+from sixfold.cli import base, main, output
 
 app = typer.Typer(pretty_exceptions_enable=False, add_completion=False)
 
@@ -243,8 +243,8 @@ def advice(data_dir: Path, bus_url: str) -> str:
 
 
 if __name__ == "__main__":
-    streams.whole()
+    main.buffer_streams()
     try:
         app(prog_name="make demo")
     finally:
-        streams.settle()
+        main.flush_streams()

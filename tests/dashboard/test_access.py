@@ -23,7 +23,7 @@ from tests.support import buses
 from tests.support.waiting import eventually
 
 from sixfold import capability, errors
-from sixfold.dashboard import blocks, inventory, panels, server, tokens
+from sixfold.dashboard import blocks, panels, server, tokens
 from sixfold.dashboard.panel import Panel, View
 from sixfold.files import credentials, system_file
 from sixfold_events.types.mysql import DatabaseDefined
@@ -261,7 +261,7 @@ async def test_a_caller_waits_for_its_own_pages_only(system: System, monkeypatch
 async def test_the_overview_leads_to_the_processes_when_the_functions_cannot_be_read(
     system: System, monkeypatch: pytest.MonkeyPatch, error: Exception
 ) -> None:
-    monkeypatch.setattr(inventory, "of", mock.AsyncMock(side_effect=error))
+    monkeypatch.setattr(panels, "inventory_of", mock.AsyncMock(side_effect=error))
     page = await look(system, "overview", token_of(system))
     assert (page["blocks"][0]["text"][1]["panel"], len(page["menu"]) > 5) == ("processes", True)
 

@@ -14,6 +14,6 @@ capability = Capability(
     routes="sixfold_functions.git.routes:routes",
     panels=("sixfold_functions.git.api.panels:repositories", "sixfold_functions.git.api.panels:pulls"),
     commands="sixfold_functions.git.cli.main:app",
-    checks={"git": "sixfold_functions.git.subprocess_environment:problems"},
+    checks={"git": "sixfold_functions.git.storage.command:problems"},
     verbs={"pr": ("sixfold_functions.git.review.cli.pull_requests:app", "Open, review and merge pull requests.")},
 )

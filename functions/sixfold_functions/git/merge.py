@@ -9,10 +9,9 @@ import io
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from sixfold_functions.git import client, subprocess_environment
-from sixfold_functions.git.objects import diff
-from sixfold_functions.git.objects.database import EXECUTABLE, FILE, FOLDER, Commit, Entry, ObjectDatabase
-from sixfold_functions.git.objects.tree_editor import TreeEditor
+from sixfold_functions.git import client, object_database
+from sixfold_functions.git.object_database import EXECUTABLE, FILE, FOLDER, Commit, Entry, ObjectDatabase, TreeEditor
+from sixfold_functions.git.storage import command
 
 VERSION_MIN = (2, 38)
 """The oldest git version that can merge without a working copy."""
@@ -86,8 +85,8 @@ class Merge:
         return self._is_resolvable and not self.conflicts
 
     def _merged(self) -> str:
-        if (version := subprocess_environment.version()) < VERSION_MIN:
-            raise subprocess_environment.GitMissingError(
+        if (version := command.version()) < VERSION_MIN:
+            raise command.GitMissingError(
                 f"a merge needs git {VERSION_MIN[0]}.{VERSION_MIN[1]} or later; the gateway has git {version[0]}."
                 f"{version[1]}; install a newer one, or merge in a clone and push"
             )
@@ -144,7 +143,7 @@ class Merge:
             entry = conflict.sides[side]
             if entry and self._by_line and (texts := self.texts(conflict)):
                 favor = "--theirs" if side == "source" else "--ours"
-                with diff.as_files(texts["destination"], texts["base"], texts["source"]) as paths:
+                with object_database.as_files(texts["destination"], texts["base"], texts["source"]) as paths:
                     _, content = self._objects.git("merge-file", "--stdout", favor, *paths)
                 merged = self.tree.file(path) or entry
                 entry = Entry(
@@ -162,7 +161,7 @@ class Merge:
         for side, entry in conflict.sides.items():
             is_file = entry is not None and entry.mode in (FILE, EXECUTABLE)
             found[side] = (entry and is_file and self._objects.blob(entry.oid, TEXT_BYTES_MAX)) or b""
-            if diff.is_binary(found[side]) or (side != "base" and not is_file):
+            if object_database.is_binary(found[side]) or (side != "base" and not is_file):
                 return None
         return found
 
@@ -177,7 +176,9 @@ class Merge:
             changes = [
                 (side, hunk)
                 for side in ("destination", "source")
-                for hunk in diff.lines(self._objects, texts["base"], texts[side], "--histogram", "--unified=0")
+                for hunk in object_database.changed_lines(
+                    self._objects, texts["base"], texts[side], "--histogram", "--unified=0"
+                )
             ]
             parts = list(_overlapping(changes))
         found = []
@@ -194,12 +195,12 @@ def has_mode_conflict(conflict: Conflict) -> bool:
     return {destination, source} == {FILE, EXECUTABLE} and base not in (destination, source)
 
 
-def _overlapping(changes: Sequence[tuple[str, diff.Hunk]]) -> Iterator[dict[str, range]]:
+def _overlapping(changes: Sequence[tuple[str, object_database.Hunk]]) -> Iterator[dict[str, range]]:
     """Groups the changes of source and destination that affect the same or adjacent lines, as git does.
 
     For each group, yields its range of lines in the base, the destination and the source.
     """
-    groups: list[list[tuple[str, diff.Hunk]]] = []
+    groups: list[list[tuple[str, object_database.Hunk]]] = []
     stops: list[int] = []
     for change in sorted(changes, key=lambda each: each[1].before.start):
         if groups and change[1].before.start <= stops[-1]:

@@ -7,11 +7,10 @@ from collections.abc import Awaitable, Callable
 from sixfold.files.credentials import Principal
 from sixfold.process import Process
 from sixfold_events.types.git import NO_COMMIT
-from sixfold_functions.git import catalog, client, subprocess_environment
+from sixfold_functions.git import catalog, client, object_database
 from sixfold_functions.git.maintenance import open_maintenance
-from sixfold_functions.git.objects import database
 from sixfold_functions.git.review import protection
-from sixfold_functions.git.storage import packing
+from sixfold_functions.git.storage import command, packing
 
 
 class RefusedError(client.GitError):
@@ -63,7 +62,7 @@ async def update(
     path = repositories.path(repository)
     change = change or ("create" if old == NO_COMMIT else "delete" if new == NO_COMMIT else "update")
     actor = f"{principal.kind}:{principal.name}" if principal else ""
-    environment = subprocess_environment.serving(path, repositories.settings, pusher=actor)
+    environment = command.serving_environment(path, repositories.settings, pusher=actor)
     maintenance = await process.resources.get(open_maintenance)
     async with repositories.writing(repository):
         # Check while holding the lock: a rename or archiving cannot come between the check and the change.
@@ -77,7 +76,9 @@ async def update(
             await client.git(f"--git-dir={path}", "update-ref", "--no-deref", ref, new, old, extra=environment)
         except BaseException as error:
             maintenance.late(repository)  # git may have moved the ref before it was stopped
-            is_elsewhere = (database.read_ref(path, ref) or NO_COMMIT) != old or "exists; cannot create" in str(error)
+            is_elsewhere = (object_database.read_ref(path, ref) or NO_COMMIT) != old or "exists; cannot create" in str(
+                error
+            )
             if isinstance(error, client.GitCommandError) and is_elsewhere:
                 raise MovedError(f"{ref} is not at {old[:12]}; read it again") from None
             raise

@@ -14,7 +14,7 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.process import Process
 from sixfold_events.types.iam import InstanceProfileAssociated, IssuerRegistered
-from sixfold_functions.iam import call_log, directory
+from sixfold_functions.iam import api_call, directory
 from sixfold_functions.iam.directory import Directory, Role, open_directory, profile_arn
 from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.topics import topics
@@ -45,7 +45,7 @@ async def register_issuer(
         directory.issuer_of(event)
     except directory.InvalidEntryError as error:
         raise errors.UsageError(str(error)) from error
-    await call_log.change(process, _SOURCE, "CreateOpenIDConnectProvider", url, event)
+    await api_call.change(process, _SOURCE, "CreateOpenIDConnectProvider", url, event)
 
 
 _INSTANCES_SOURCE = "/identity/instances"
@@ -86,7 +86,7 @@ async def disassociate(process: Process, instances: Sequence[str]) -> None:
 
 async def _publish(process: Process, action: str, event: InstanceProfileAssociated, resource: str) -> None:
     told = {"InstanceId": event.instance}
-    await call_log.change(process, _INSTANCES_SOURCE, action, resource, event, service="ec2", parameters=told)
+    await api_call.change(process, _INSTANCES_SOURCE, action, resource, event, service="ec2", parameters=told)
 
 
 async def profiles(process: Process) -> dict[str, str]:

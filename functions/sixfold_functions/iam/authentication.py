@@ -17,7 +17,7 @@ from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.sigv4 import SignatureError
 from sixfold_events.types.iam import AccessKeyUsed
-from sixfold_functions.iam.call_log import OPERATOR_SESSION_S
+from sixfold_functions.iam.api_call import OPERATOR_SESSION_S
 from sixfold_functions.iam.directory import FRESH_S, open_directory
 from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts import sessions

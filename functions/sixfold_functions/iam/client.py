@@ -24,10 +24,9 @@ from sixfold_functions.iam.admin import disassociate as disassociate_profile
 from sixfold_functions.iam.admin import has_profile, register_issuer
 from sixfold_functions.iam.admin import profiles as instance_profiles
 from sixfold_functions.iam.api.ssh_keys import active_ssh_key_id, has_ssh_keys, session_of_ssh_key
-from sixfold_functions.iam.api_call import ApiCall
+from sixfold_functions.iam.api_call import ApiCall, Recorder, caller_of
 from sixfold_functions.iam.authentication import session_keys
 from sixfold_functions.iam.authorization import arns, condition_values, permits, principal_context, session_arn
-from sixfold_functions.iam.call_log import Recorder, caller_of
 from sixfold_functions.iam.directory import (
     FRESH_S,
     Directory,

@@ -1,21 +1,39 @@
-"""Registers IAM and STS at the gateway, and HTTP routes for credentials of operators and instances."""
+"""Registers IAM and STS at the gateway, and HTTP routes for credentials of operators and instances.
+
+An agent gets credentials for the role in its instance's profile. The agent's own credential identifies the instance. As
+in AWS, the role must trust `ec2.amazonaws.com`. Every such request is recorded in `iam.calls` before the response.
+"""
 
 from __future__ import annotations
 
+import datetime
+import os
+import uuid
 from collections.abc import Mapping, Sequence
 
+from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
+from sixfold import clock as clocks
 from sixfold.gateway import Gateway, Route
+from sixfold.gateway.aws import endpoint
 from sixfold.gateway.aws.service import Call
+from sixfold.gateway.problems import Problem
+from sixfold.process import Process
+from sixfold_events.types.iam import IamCallRecorded
+from sixfold_functions.iam import admin
+from sixfold_functions.iam.api.instance_profiles import PASSED_TO
 from sixfold_functions.iam.api.service import Iam
-from sixfold_functions.iam.api_call import ApiCall, Tags
-from sixfold_functions.iam.authentication import AccessKeyResolver, AccessKeyUsage
-from sixfold_functions.iam.call_log import Recorder
+from sixfold_functions.iam.api_call import ApiCall, Recorder, Tags
+from sixfold_functions.iam.authentication import AccessKeyResolver, AccessKeyUsage, session_keys
+from sixfold_functions.iam.directory import open_directory
 from sixfold_functions.iam.errors import IamApiError
-from sixfold_functions.iam.instance_credentials import InstanceCredentialsService
-from sixfold_functions.iam.sts.service import Sts
+from sixfold_functions.iam.sts import assume_role, sessions
+from sixfold_functions.iam.sts.service import FAILED, Sts
+
+SESSION_S_MAX = 3600
+"""Maximum lifetime of the credentials; shorter if the role's own maximum is shorter."""
 
 
 def routes(gateway: Gateway) -> Sequence[Route]:
@@ -65,3 +83,60 @@ def routes(gateway: Gateway) -> Sequence[Route]:
             allow=("agent",),
         ),
     ]
+
+
+class InstanceCredentialsService:
+    """Handles requests for instance credentials. One instance per gateway process."""
+
+    def __init__(self, process: Process) -> None:
+        self._process = process
+        self._recorder = Recorder(process, "/identity/lending")
+
+    async def answer(self, request: Request) -> Response:
+        """Returns new credentials in the format of AWS's container credentials endpoint."""
+        source_ip = request.client.host if request.client else ""
+        try:
+            role_arn, made = await self._issue(
+                request.scope["principal"].name, source_ip, by_tls=endpoint.is_by_tls(request.scope)
+            )
+        except IamApiError as refusal:
+            raise Problem(refusal.status, refusal.message, code=refusal.code) from refusal
+        expiration = datetime.datetime.fromtimestamp(made.expires_at_s, datetime.UTC)
+        return JSONResponse(
+            {
+                "AccessKeyId": made.access_key_id,
+                "SecretAccessKey": made.secret_access_key,
+                "Token": made.session_token,
+                "Expiration": f"{expiration:%Y-%m-%dT%H:%M:%SZ}",
+                "RoleArn": role_arn,
+            },
+            headers={"Cache-Control": "no-store"},
+        )
+
+    async def _issue(self, instance: str, source_ip: str, *, by_tls: bool) -> tuple[str, sessions.Credentials]:
+        """Returns (ARN of the instance's role, credentials). Raises IamApiError."""
+        called = IamCallRecorded(
+            call_id=str(uuid.uuid4()),
+            action="AssumeRole",
+            principal=PASSED_TO,
+            resource="",
+            session_name=instance,
+            source_ip=source_ip,
+            called_at_ms=clocks.now_ms(self._process.clock),
+        )
+        try:
+            keys, now_s = await session_keys(self._process), self._process.clock.now()
+            directory = await (await self._process.resources.get(open_directory)).current()
+            role = admin.role_of(directory, instance)
+            called = replace(called, resource=role.arn)
+            wanted = assume_role.Wanted(role.arn, instance, min(role.session_s_max, SESSION_S_MAX))
+            asker, new_id = assume_role.service(PASSED_TO, now_s, by_tls=by_tls), sessions.access_key_id(os.urandom)
+            made = sessions.mint(keys, assume_role.assume(directory, asker, wanted, new_id, now_s), os.urandom)
+        except IamApiError as refusal:
+            await self._recorder.record(replace(called, error_code=refusal.code, error_message=refusal.message))
+            raise
+        except Exception:
+            await self._recorder.record(replace(called, error_code=FAILED.code, error_message=FAILED.message))
+            raise
+        await self._recorder.record(replace(called, access_key_id=new_id))
+        return role.arn, made

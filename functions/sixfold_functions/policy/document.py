@@ -22,8 +22,8 @@ import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from sixfold_functions.policy import condition_keys, conditions, variables
-from sixfold_functions.policy.conditions import Condition, Context
+from sixfold_functions.policy import condition_keys, conditions, wildcards
+from sixfold_functions.policy.conditions import Condition, Context, split
 from sixfold_functions.policy.wildcards import like
 
 DOCUMENT_CHARS_MAX = 10_240
@@ -137,8 +137,8 @@ def in_context(statement: Statement, context: Context) -> Statement:
     `context` has the request's condition keys, in lower case, with their values.
     """
     return statement._replace(
-        resources=variables.resources_in(statement.resources, context),
-        conditions=tuple([variables.condition_in(each, context) for each in statement.conditions]),
+        resources=resources_in(statement.resources, context),
+        conditions=tuple([condition_in(each, context) for each in statement.conditions]),
     )
 
 
@@ -276,7 +276,7 @@ def _statement(number: int, raw: Any) -> Statement:
 def _variables(number: int, texts: Iterable[str]) -> tuple[str, ...] | None:
     having = [text for text in texts if "${" in text]
     try:
-        return tuple(dict.fromkeys(name for text in having for name in variables.names(text))) if having else None
+        return tuple(dict.fromkeys(name for text in having for name in variable_names(text))) if having else None
     except ValueError as error:
         raise malformed(number, f"policy variable: {error}") from error
 
@@ -319,7 +319,7 @@ def _conditions(number: int, raw: Any) -> Iterable[Condition]:
             raise malformed(number, f"Condition.{operator}: expected an object of keys and values")
         for key, listed in lines.items():
             values = [_scalar(number, operator, each) for each in (listed if isinstance(listed, list) else [listed])]
-            takes = variables.take(Condition(operator, key, ()))
+            takes = takes_variables(Condition(operator, key, ()))
             texts = _texts(number, f"Condition.{operator}.{key}", values, variable=takes, empty=True)
             line = Condition(operator, key, texts)
             wrong = conditions.problem(*line)
@@ -371,7 +371,7 @@ def _expected_of(resource: str) -> str | None:
     """Validates the `Resource` of a statement. Returns None if it is valid, otherwise the expected format."""
     if resource == "*":
         return None
-    arn = _ARN.fullmatch(variables.as_wildcards(resource))
+    arn = _ARN.fullmatch(as_wildcards(resource))
     if arn is None:
         return "* or arn:aws:SERVICE:REGION:ACCOUNT:RESOURCE, with wildcards only after SERVICE"
     if arn.group("service") == "iam" and not _IAM_ARN.fullmatch(arn.group()):
@@ -448,3 +448,80 @@ def with_ids_of_gone(text: str, bound: Mapping[str, str], identify: Identify) ->
                 [gone.get(name, name) for name in names] if isinstance(names, list) else gone.get(names, names)
             )
     return json.dumps(document, ensure_ascii=False)
+
+
+# Policy variables, for example `${aws:PrincipalTag/team}`, are replaced by values of the request.
+#
+# They work in resources and in string conditions. A variable has the value of a condition key. Wildcards in the
+# value have no special meaning: a claim `*` matches only an asterisk. `${key, 'default'}` sets a default; `${*}`, `${?}`
+# and `${$}` are the literal characters. If the key has no value or several, the text with the variable matches nothing.
+#
+# Source: AWS IAM User Guide, "IAM policy elements: Variables and tags".
+
+_VARIABLE = re.compile(r"\$\{([^{}]*)\}")
+_VARIABLE_FORM = re.compile(r"([^\s',]+)(?:\s*,\s*'([^']*)')?")
+_THEMSELVES = ("*", "?", "$")
+
+
+def variable_names(text: str) -> list[str]:
+    """Returns the condition keys that the variables in `text` use. Raises ValueError for a syntax error."""
+    found = []
+    for inside in _VARIABLE.findall(text):
+        form = _VARIABLE_FORM.fullmatch(inside)
+        if inside in _THEMSELVES:
+            continue
+        if form is None:
+            raise ValueError(f"expected ${{KEY}} or ${{KEY, 'default'}}, found ${{{inside}}}")
+        found.append(form.group(1))
+    if "${" in _VARIABLE.sub("", text):
+        raise ValueError(f"{text!r} has a variable without a closing brace")
+    return found
+
+
+def as_wildcards(text: str) -> str:
+    """Replaces each variable in `text` by `?`."""
+    return _VARIABLE.sub("?", text)
+
+
+def takes_variables(condition: Condition) -> bool:
+    """Returns whether a condition supports variables, which is the case for string and ARN operators."""
+    return split(condition.operator)[1].startswith(("String", "Arn"))
+
+
+def with_variables_filled(text: str, context: Context) -> str | None:
+    """Returns `text` with its policy variables replaced by values, or None if a variable has no value.
+
+    `context` has the request's condition keys, in lower case, with their values.
+    """
+    if "${" not in text:
+        return text
+    pieces: list[tuple[str, bool]] = []
+    for place, piece in enumerate(_VARIABLE.split(text)):
+        if place % 2 == 0 or piece in _THEMSELVES:
+            pieces.append((piece, place % 2 == 1))
+            continue
+        form = _VARIABLE_FORM.fullmatch(piece)
+        assert form is not None, "validated when the policy was parsed"
+        values = context.get(condition_keys.fold(form.group(1)), ())
+        value = values[0] if len(values) == 1 else form.group(2)
+        if value is None:
+            return None
+        pieces.append((value, True))
+    return wildcards.filled(pieces)
+
+
+def condition_in(condition: Condition, context: Context) -> Condition:
+    """Returns the condition with its variables replaced. Values whose variables have no value are removed."""
+    if not takes_variables(condition):
+        return condition
+    values = (with_variables_filled(each, context) for each in condition.values)
+    return condition._replace(values=tuple(each for each in values if each is not None))
+
+
+def resources_in(resources: tuple[str, ...], context: Context) -> tuple[str, ...]:
+    """Returns the resources with their variables replaced.
+
+    A resource whose variables have no value matches nothing.
+    """
+    found = (with_variables_filled(each, context) for each in resources)
+    return tuple(wildcards.NOTHING if each is None else each for each in found)

@@ -5,6 +5,7 @@ A subject can contain slashes, so routes with more path elements after the subje
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
@@ -12,14 +13,17 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
+from sixfold import clock as clocks
+from sixfold import publisher
+from sixfold.bus.base import RecordTooLargeError
 from sixfold.gateway import Gateway, Route
+from sixfold.process import Process
 from sixfold_events.types.schema_registry import SchemaRegistered, SubjectVersion
 from sixfold_functions.schema_registry import errors
 from sixfold_functions.schema_registry import subjects as subject_rules
 from sixfold_functions.schema_registry.errors import RefusedError
-from sixfold_functions.schema_registry.store import Store
-from sixfold_functions.schema_registry.subjects import GLOBAL, State
-from sixfold_functions.schema_registry.topics import SCHEMA_BYTES_MAX
+from sixfold_functions.schema_registry.subjects import GLOBAL, Decision, State
+from sixfold_functions.schema_registry.topics import SCHEMA_BYTES_MAX, TOPIC
 
 # Responses, in the format of Confluent's API.
 
@@ -406,3 +410,54 @@ class _Api:
     async def unset_mode(self, asked: ApiRequest) -> Any:
         subject = asked.part("subject") or GLOBAL
         return await self.store.write(lambda state, now: subject_rules.unset_mode(state, subject, now))
+
+
+# The registry's topic. Other gateways write to it at the same time.
+
+Decide = Callable[[State, int], Decision]
+
+
+class Store:
+    """Reads and writes the registry's state for one gateway process."""
+
+    def __init__(self, process: Process) -> None:
+        self._clock = process.clock
+        self._state = State()
+        self._follower = process.follower(TOPIC, self._state.apply)
+        self._publisher = publisher.Publisher(process.require_bus(), source="/registry", clock=process.clock)
+        self._writing = asyncio.Lock()
+
+    async def read(self) -> State:
+        """Returns the state with everything that was written before this call."""
+        await self._follower.catch_up()
+        if self._state.shadowed:
+            await self.write(lambda _state, _now_ms: Decision((), None))
+        return self._state
+
+    async def write(self, decide: Decide) -> object:
+        """Writes the events that `decide(state, now_ms)` returns. Returns its answer once they are durable.
+
+        Calls `decide` again if another gateway has changed the subject at the same time. Raises RefusedError, and
+        writes nothing, if `decide` raises it or if a record is too large.
+        """
+        async with self._writing:
+            await self._follower.catch_up()
+            while True:
+                self._state.rejected.clear()
+                decision = decide(self._state, clocks.now_ms(self._clock))
+                events = (*self._state.shadowed.values(), *decision.events)
+                if events:
+                    try:
+                        await self._publisher.publish(*events)
+                    except RecordTooLargeError as error:
+                        raise errors.invalid_schema(f"the schema is too large: {error}") from error
+                    await self._follower.catch_up()
+                if not any(event in self._state.rejected for event in decision.events):
+                    if self._state.shadowed:  # compaction may come before the next request
+                        await self._publisher.publish(*self._state.shadowed.values())
+                    return decision.answer
+                # Another gateway has changed the subject in the meantime, so decide again with the new state.
+
+    async def close(self) -> None:
+        """Stops reading the topic."""
+        await self._follower.close()

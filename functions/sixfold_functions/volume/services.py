@@ -26,7 +26,7 @@ from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeRestored
 from sixfold_functions.volume import discovery, settings, topics
-from sixfold_functions.volume.backup import ancestor, archive, restore, system, uploader
+from sixfold_functions.volume.backup import archive, restore, system, uploader
 from sixfold_functions.volume.backup.keys import follow, kms_key, unlock
 from sixfold_functions.volume.disk import Disk, FreeSpace, LogDamagedError, LogError, OsDisk, folder_of
 from sixfold_functions.volume.encryption import key_provider
@@ -354,7 +354,7 @@ async def _shared_records_connected(process: Process, copy: StorageNode) -> Asyn
         yield
         return
     source = await _archive(process, origin, copy.keyring)
-    copy.shared.past = ancestor.SharedPast(source, origin)
+    copy.shared.past = restore.SharedPast(source, origin)
     following = asyncio.create_task(follow(process, source, read(process.options, os.environ)))
     try:
         yield

@@ -6,6 +6,7 @@ import contextlib
 import copy
 import gc
 import importlib
+import io
 import os
 import sys
 import traceback
@@ -19,7 +20,6 @@ import typer.core
 import typer.main
 
 from sixfold import errors
-from sixfold.cli import streams
 
 # A command group that imports each command only when it is called, so that `sixfold --help` is fast.
 
@@ -145,8 +145,8 @@ VERBS = {
     "start": Verb("sixfold.cli.system:start", "Start stopped processes of the running system.", _SYSTEM),
     "stop": Verb("sixfold.cli.system:stop", "Stop some processes of the running system.", _SYSTEM),
     "run": Verb("sixfold.cli.run:run", "Run functions or a service.", _SYSTEM),
-    "doctor": Verb("sixfold.cli.doctor.commands:doctor", "Find faults of the set-up, and how to mend them.", _SYSTEM),
-    "upgrade": Verb("sixfold.cli.doctor.commands:upgrade", "Check that this version can read the data.", _SYSTEM),
+    "doctor": Verb("sixfold.cli.doctor:doctor", "Find faults of the set-up, and how to mend them.", _SYSTEM),
+    "upgrade": Verb("sixfold.cli.doctor:upgrade", "Check that this version can read the data.", _SYSTEM),
     "new": Verb("sixfold.cli.export:new", "Write a function for an existing topic.", _EVENTS),
     "publish": Verb("sixfold.cli.publish:publish", "Publish events.", _EVENTS),
     "tail": Verb("sixfold.cli.topics:tail", "Print the events of a topic.", _EVENTS),
@@ -264,11 +264,11 @@ def run_planned(words: list[str]) -> None:
 
 
 def _run(words: list[str], call: Callable[[], Any]) -> Any:
-    streams.whole()
+    buffer_streams()
     try:
         return _answered(words, call)
     finally:
-        streams.settle()
+        flush_streams()
 
 
 def _answered(words: list[str], call: Callable[[], Any]) -> Any:
@@ -314,3 +314,42 @@ def _write_traceback(error: Exception, words: list[str]) -> str:
         return f"Traceback: {path}"
     sys.stderr.write(text)
     return "The traceback is printed above"
+
+
+# Standard output and error.
+#
+# With PYTHONUNBUFFERED (usual in containers) or `python -u`, Python passes each text to one `write` system call. This
+# call may write only a part, for example to a pipe with a slow reader, or when a signal arrives. Python then drops the
+# rest without an error. A buffer in between writes until everything is out.
+
+
+def buffer_streams() -> None:
+    """Adds a buffer to standard output and error if they have none, so that a partial write loses no text.
+
+    The buffer is flushed after each line.
+    """
+    for name in ("stdout", "stderr"):
+        stream = getattr(sys, name)
+        raw = getattr(stream, "buffer", None)
+        # Do not change streams that were replaced. The original ones remain in `sys.__stdout__` and `sys.__stderr__`.
+        if stream is getattr(sys, f"__{name}__") and isinstance(raw, io.RawIOBase):
+            setattr(
+                sys,
+                name,
+                io.TextIOWrapper(
+                    io.BufferedWriter(raw), encoding=stream.encoding, errors=stream.errors, line_buffering=True
+                ),
+            )
+
+
+def flush_streams() -> None:
+    """Flushes standard output and error, and redirects a stream that fails to /dev/null.
+
+    Otherwise Python's own flush at exit would fail again and change the exit code.
+    """
+    for stream in filter(None, (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)):
+        try:
+            stream.flush()
+        except (OSError, ValueError):
+            with contextlib.suppress(OSError, ValueError):
+                os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())

@@ -1,6 +1,8 @@
 """The framework's own panels: overview, functions, topics, dead letters and processes.
 
 Only the operator may see events, tables and logs. The command line and the route `/functions` have the same rule.
+
+All open pages share one cache of the functions and topics with their status, so more viewers cause little more work.
 """
 
 from __future__ import annotations
@@ -10,22 +12,143 @@ import collections
 import contextlib
 import datetime
 import functools
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 import structlog
 
 from sixfold import capability, errors
-from sixfold.bus.base import Record
-from sixfold.dashboard import blocks, inventory, records
+from sixfold.bus.base import Record, TopicSpec
+from sixfold.dashboard import blocks, records
 from sixfold.dashboard.blocks import Block, Cell, Code, Facts, Link, Note, Page, Status, Table, Tile, Tiles, Time, link
-from sixfold.dashboard.inventory import Entry, Reading
 from sixfold.dashboard.panel import Panel, View
 from sixfold.function import TIMERS_TABLE, AnyFunction
 from sixfold.gateway.aws.service import AwsError
+from sixfold.gateway.dashboard_routes import DashboardContext
+from sixfold.gateway.function_status import FunctionStatus
+from sixfold.process import Process
 from sixfold.state import timers
 from sixfold.supervisor import control
 from sixfold.telemetry import logs
+from sixfold.worker import dead_letters
 from sixfold.worker.dead_letters import ListedDeadLetter
+from sixfold_events.types.system import FunctionReport
+
+FUNCTIONS_PER_S = 40
+"""Limits how often the system is read, because each function's lag takes several requests: 500 in 12.5 s."""
+FRESH_S = 2.0
+_PATIENCE_S = 0.02
+"""How long a page waits for a new reading before it shows the previous one."""
+_FIRST_VIEW_S = 1.0
+_READING_S_MAX = 60.0
+"""Maximum age of a reading that is shown. A reading gets this old only while no page is open."""
+_INVOKER = "lambda.invoke"
+"""The framework's function that runs in the same process as a user's functions."""
+YOURS = "yours"
+
+
+class Entry(NamedTuple):
+    """A function with its state and its topics."""
+
+    function: AnyFunction
+    """The function. If it is known only from its process's report, this is a placeholder with its topics."""
+    owner: str
+    """Name of its capability, or `YOURS`."""
+    status: FunctionStatus
+    consumes: tuple[str, ...]
+    emits: tuple[str, ...]
+    tables: tuple[str, ...]
+
+
+class Reading(NamedTuple):
+    """A snapshot of the system's functions and topics."""
+
+    entries: Mapping[str, Entry]
+    topics: Mapping[str, TopicSpec]
+    sizes: Mapping[str, int]
+
+
+class Inventory:
+    """Reads and caches the state of the system. Each gateway has one inventory."""
+
+    def __init__(self, process: Process) -> None:
+        self.dead_letters = records.DeadLetterStore(process)
+        self.rates = records.RateHistory(process)
+        self._process = process
+        self._reading: Reading | None = None
+        self._read_s = 0.0
+        self._starting = asyncio.Lock()
+        self._task: asyncio.Task[None] | None = None
+
+    async def read(self, context: DashboardContext) -> Reading:
+        """Returns a recent snapshot of the functions and topics. If it is due for renewal, starts to read a new one."""
+        async with self._starting:
+            now_s = self._process.clock.monotonic()
+            if self._reading is None or now_s - self._read_s > max(_READING_S_MAX, 2 * self._age_s_max()):
+                # The first view must be fast, so it shows the monitor's last result. The next update reads anew.
+                self._reading = await self._read(context, context.monitor.stale() or (await context.monitor.now())[0])
+                self._read_s = now_s - self._age_s_max() + (_FIRST_VIEW_S if self._age_s_max() > FRESH_S else 0.0)
+        if self._task is None and self._process.clock.monotonic() - self._read_s >= self._age_s_max():
+            self._task = asyncio.create_task(self._renew(context), name="dashboard inventory")
+            await asyncio.wait([self._task], timeout=_PATIENCE_S)
+        return self._reading
+
+    def _age_s_max(self) -> float:
+        return max(FRESH_S, len(self._reading.entries) / FUNCTIONS_PER_S if self._reading else 0.0)
+
+    async def _renew(self, context: DashboardContext) -> None:
+        try:
+            with contextlib.suppress(errors.SixfoldError, TimeoutError):  # pages that read the bus show the error
+                self._reading = await self._read(context, (await context.monitor.now())[0])
+        finally:
+            self._task, self._read_s = None, self._process.clock.monotonic()
+
+    async def _read(self, context: DashboardContext, statuses: list[FunctionStatus]) -> Reading:
+        topics = await self._process.require_bus().topics()
+        known, processes = context.known, context.monitor.reports.newest.values()
+        owners = {each.name: owner.name for owner in known.capabilities for each in capability.functions_of(owner)}
+        reports = {each.function: each for report in processes for each in report.functions}
+        entries = {}
+        for status in statuses:
+            owner = owners.get(status.name, YOURS)
+            if function := known.functions.get(status.name):
+                consumes = function.sources_among(topics) if function.topic_patterns else function.topics
+                emits = tuple(dict.fromkeys(cls.__event__.topic for cls in function.emits))
+                entries[status.name] = Entry(function, owner, status, consumes, emits, function.tables)
+            elif report := reports.get(status.name):
+                entries[status.name] = _reported(report, status)
+        return Reading(entries, topics, await records.sizes(self._process, topics))
+
+    async def waiting(self, reading: Reading) -> dict[str, int]:
+        """Returns the number of dead letters of each function that has some."""
+        found = {}
+        for name, entry in reading.entries.items():
+            size = reading.sizes.get(entry.function.dead_letter_topic, 0)
+            if size and (count := await self.dead_letters.count(entry.function, size)):
+                found[name] = count
+        return found
+
+    async def close(self) -> None:
+        """Cancels the background task that reads a new snapshot, if one is running."""
+        if (task := self._task) is not None:
+            task.cancel()
+            await asyncio.wait([task])
+
+
+def _reported(report: FunctionReport, status: FunctionStatus) -> Entry:
+    topics = tuple(each for each in report.topics if each != f"{report.function}.retry")
+    function = dead_letters.placeholder(report.function, topics, report.dead_letter_topic or None)
+    owner = "lambda" if report.function == _INVOKER else YOURS
+    return Entry(function, owner, status, topics, tuple(report.emits), tuple(report.tables))
+
+
+async def inventory_of(view: View) -> tuple[Inventory, Reading]:
+    """Returns the gateway's `Inventory`, and a recent snapshot of the system's functions and topics."""
+    inventory = await view.process.resources.get(Inventory)
+    return inventory, await inventory.read(view.context)
+
+
+# The panels.
 
 OVERVIEW = "overview"
 GRAPH_FUNCTIONS_MAX = 16
@@ -102,7 +225,7 @@ async def _overview(others: Sequence[Panel], view: View) -> Page:
 
 
 async def _system(view: View) -> list[Block]:
-    store, reading = await inventory.of(view)
+    store, reading = await inventory_of(view)
     statuses, waiting = [each.status for each in reading.entries.values()], await store.waiting(reading)
     running, ill = sum(bool(each.processes) for each in statuses), sum(not each.well for each in statuses)
     tiles = [
@@ -115,7 +238,7 @@ async def _system(view: View) -> list[Block]:
 
 
 def _system_graph(view: View, reading: Reading, waiting: dict[str, int]) -> blocks.Graph:
-    owners = sorted({each.owner for each in reading.entries.values()}, key=lambda each: (each != inventory.YOURS, each))
+    owners = sorted({each.owner for each in reading.entries.values()}, key=lambda each: (each != YOURS, each))
     owner = view.query.get("of") or next(iter(owners), "")
     found = [each for each in reading.entries.values() if each.owner == owner]
     found.sort(key=lambda each: (each.status.well, each.status.name not in waiting, not each.status.records_per_s))
@@ -146,13 +269,13 @@ def _graph(
 
 
 async def _functions(view: View) -> Page:
-    store, reading = await inventory.of(view)
+    store, reading = await inventory_of(view)
     waiting = await store.waiting(reading)
     if name := view.query.get("name"):
         if name not in reading.entries:
             raise capability.unknown("function", name[:200], reading.entries, "the panel Functions lists all")
         return await _one_function(view, reading.entries[name], reading, waiting)
-    entries = sorted(reading.entries.values(), key=lambda each: (each.status.well, each.owner != inventory.YOURS))
+    entries = sorted(reading.entries.values(), key=lambda each: (each.status.well, each.owner != YOURS))
     rows = [
         (
             _function(now.name),
@@ -194,7 +317,7 @@ async def _one_function(view: View, entry: Entry, reading: Reading, waiting: dic
         shown += [_attempts(lines), _log_table(lines)]
     else:
         shown.append(_graph(entry.function.summary or "Topics", [entry], reading, waiting))
-        shown.append(await (await process.resources.get(inventory.Inventory)).rates.chart(partitions))
+        shown.append(await (await process.resources.get(Inventory)).rates.chart(partitions))
         shown.append(await records.events_table(process, partitions))
     tabs = [_function(now.name, name, text) for name, text in _TABS.items()]
     return Page(now.name, shown, blocks.status(now.status), [link("Functions", "functions")], tabs)
@@ -225,7 +348,7 @@ async def _state(view: View, entry: Entry, partitions: int) -> list[Block]:
 
 
 async def _function_notices(view: View) -> list[Sequence[Cell]]:
-    statuses = [each.status for each in (await inventory.of(view))[1].entries.values()]
+    statuses = [each.status for each in (await inventory_of(view))[1].entries.values()]
     return [(blocks.status(each.status), _function(each.name), each.reason, "") for each in statuses if not each.well]
 
 
@@ -279,7 +402,7 @@ def _attempts(lines: Sequence[logs.Line]) -> Table:
 
 
 async def _dead_letters(view: View) -> Page:
-    store, reading = await inventory.of(view)
+    store, reading = await inventory_of(view)
     name, number = view.query.get("function", ""), view.query.get("number")
     if name in reading.entries and number:
         return await _one_letter(view, reading.entries[name].function, number)
@@ -296,14 +419,14 @@ def _handling(view: View, function: AnyFunction, numbers: Sequence[int], suffix:
     """Returns the buttons "Redrive" and "Discard" for the dead letters of `function` that have these `numbers`."""
 
     async def redrive(_text: str) -> str:
-        async with (await view.process.resources.get(inventory.Inventory)).dead_letters.opened(function) as letters:
+        async with (await view.process.resources.get(Inventory)).dead_letters.opened(function) as letters:
             done = await letters.redrive(numbers)
         skipped = len(done.looping) + len(done.gone)
         note = f" {skipped} failed too often or have lost their data; see `sixfold dlq redrive`." if skipped else ""
         return f"Sent {len(done.sent)} back to {function.name}.{note}"
 
     async def discard(_text: str) -> str:
-        async with (await view.process.resources.get(inventory.Inventory)).dead_letters.opened(function) as letters:
+        async with (await view.process.resources.get(Inventory)).dead_letters.opened(function) as letters:
             return f"Discarded {len(await letters.drop(numbers))}."
 
     about = f"{function.name} {numbers}"
@@ -327,7 +450,7 @@ def _error(each: ListedDeadLetter) -> str:
 
 
 async def _letters(view: View, function: AnyFunction) -> Table:
-    found = await (await view.process.resources.get(inventory.Inventory)).dead_letters.waiting(function)
+    found = await (await view.process.resources.get(Inventory)).dead_letters.waiting(function)
     rows: list[Sequence[Cell]] = [
         (
             link(f"#{each.number}", "dead-letters", function=function.name, number=str(each.number)),
@@ -346,7 +469,7 @@ async def _letters(view: View, function: AnyFunction) -> Table:
 
 
 async def _one_letter(view: View, function: AnyFunction, number: str) -> Page:
-    found = await (await view.process.resources.get(inventory.Inventory)).dead_letters.waiting(function)
+    found = await (await view.process.resources.get(Inventory)).dead_letters.waiting(function)
     each = next((each for each in found if str(each.number) == number), None)
     title, trail = f"Dead letter {number[:20]}", [link("Dead letters", "dead-letters"), _function(function.name)]
     if each is None:
@@ -367,7 +490,7 @@ async def _one_letter(view: View, function: AnyFunction, number: str) -> Page:
 
 
 async def _letter_notices(view: View) -> list[Sequence[Cell]]:
-    store, reading = await inventory.of(view)
+    store, reading = await inventory_of(view)
     return [
         (Status("dead letters", "bad"), _function(name, "dead-letters"), f"{_count(count)} could not be handled", "")
         for name, count in (await store.waiting(reading)).items()
@@ -378,14 +501,14 @@ async def _letter_notices(view: View) -> list[Sequence[Cell]]:
 
 
 async def _topics(view: View) -> Page:
-    store, reading = await inventory.of(view)
+    store, reading = await inventory_of(view)
     readers: dict[str, list[Entry]] = collections.defaultdict(list)
     for entry in reading.entries.values():
         for topic in entry.consumes:
             readers[topic].append(entry)
     if not (name := view.query.get("name")):
-        yours = {name for each in reading.entries.values() if each.owner == inventory.YOURS for name in each.emits}
-        yours |= {name for name, found in readers.items() if any(each.owner == inventory.YOURS for each in found)}
+        yours = {name for each in reading.entries.values() if each.owner == YOURS for name in each.emits}
+        yours |= {name for name, found in readers.items() if any(each.owner == YOURS for each in found)}
         rows: list[Sequence[Cell]] = [
             (_topic(name), reading.sizes[name], spec.partitions, spec.cleanup.value, len(readers[name]))
             for name, spec in sorted(reading.topics.items(), key=lambda each: (each[0] not in yours, each[0]))

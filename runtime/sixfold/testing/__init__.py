@@ -1,7 +1,6 @@
 """Test tools: run functions on an in-memory bus, with a clock and faults that the test controls."""
 
 from sixfold.testing.faults import Faults, InjectedCrashError
-from sixfold.testing.harness import LIMITS, Harness, ManualClock, NotIdleError
-from sixfold.testing.keys import LocalKeys
+from sixfold.testing.harness import LIMITS, Harness, LocalKeys, ManualClock, NotIdleError
 
 __all__ = ["LIMITS", "Faults", "Harness", "InjectedCrashError", "LocalKeys", "ManualClock", "NotIdleError"]

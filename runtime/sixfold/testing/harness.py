@@ -19,9 +19,10 @@ import asyncio
 import contextlib
 import dataclasses
 import functools
+import os
 import random
 import tempfile
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeVar, cast
@@ -36,7 +37,6 @@ from sixfold.function import DERIVED, NAMED_TIMERS_TABLE, SEEN_TABLE, TIMERS_TAB
 from sixfold.process import Process
 from sixfold.schema_registry import announcements, resolver
 from sixfold.testing.faults import Chaos, Faults, InjectedCrashError
-from sixfold.testing.keys import LocalKeys
 from sixfold.worker import runner
 from sixfold.worker.dead_letters import DeadLetter, read
 from sixfold.worker.settings import DEFAULT, WorkerSettings
@@ -54,6 +54,34 @@ LIMITS = dataclasses.replace(DEFAULT, linger_s=0.001, drain_s=2.0)
 LOOK_S = 0.1
 _ROUNDING_S = 1e-6
 """Upper limit of rounding errors in sums of seconds."""
+
+
+class LocalKeys:
+    """Provides the data keys for encrypted fields in tests, in place of KMS. The keys are kept in memory only."""
+
+    def __init__(self) -> None:
+        self.refused: set[str] = set()
+        """Keys that may not be used at the moment, named as in `Field(key=…)`."""
+        self._made: dict[bytes, tuple[str, dict[str, str], bytes]] = {}
+
+    async def encrypting(self, key_id: str, context: Mapping[str, str], size_bytes: int) -> tuple[bytes, bytes]:
+        self._check(key_id)
+        blob, key = os.urandom(16), os.urandom(32)
+        self._made[blob] = (key_id, dict(context), key)
+        return key, blob
+
+    async def decrypting(self, blob: bytes, context: Mapping[str, str]) -> bytes:
+        key_id, made_for, key = self._made.get(blob, ("", {}, b""))
+        self._check(key_id)
+        if not key or made_for != dict(context):
+            raise encryption.KeyRefusedError(
+                "the data key was not made for this event type in this test", "InvalidCiphertext"
+            )
+        return key
+
+    def _check(self, key_id: str) -> None:
+        if key_id in self.refused:
+            raise encryption.KeyRefusedError(f"the test denies the use of {key_id}", "AccessDeniedException")
 
 
 class NotIdleError(errors.SixfoldError, AssertionError):

@@ -21,7 +21,7 @@ from tests.support.waiting import eventually
 from sixfold.files import credentials
 from sixfold_events.types.deploy import AgentCommandIssued, DeploymentFinished
 from sixfold_functions.deploy import catalog, registration
-from sixfold_functions.deploy.cli import watch
+from sixfold_functions.deploy.cli import main
 from sixfold_functions.deploy.signed_command import Command
 from sixfold_functions.git.client import GitRepositories
 
@@ -179,15 +179,15 @@ async def test_the_live_table_shows_each_instance_with_its_lifecycle_event_and_a
         await system.start_agent(name, "live")
     await system.request("live", await system.store(hooks(AfterInstall="echo no disk; exit 1")), group="live")
     begun = await system.state("live")
-    board, frames = watch.Board(begun), list[str]()
+    board, frames = main.Board(begun), list[str]()
 
-    def draw(change: watch.Change) -> None:
+    def draw(change: main.Change) -> None:
         board(change)
         console = Console(width=160, file=io.StringIO(), record=True)
         console.print(board)
         frames.append(console.export_text())
 
-    await watch.follow(system.process, begun, draw)
+    await main.follow_changes(system.process, begun, draw)
     assert any(re.search(r"l-1 +│ InProgress +│ \S*▸·+ +│ AfterInstall", each) for each in frames)
     assert re.search(r"l-1 +│ Failed .*✗.*\[stdout\]no disk.*l-2 +│ Skipped", frames[-1], re.DOTALL)
 

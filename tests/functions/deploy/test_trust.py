@@ -19,7 +19,7 @@ from tests.support.waiting import eventually
 from sixfold.files import credentials
 from sixfold.publisher import Publisher
 from sixfold_events.types.deploy import AgentCommandIssued, AgentSeen, DeploymentStepReported
-from sixfold_functions.deploy import command_queue, registration, routes, signed_command
+from sixfold_functions.deploy import registration, routes, signed_command
 from sixfold_functions.deploy.agent.gateway_client import Connection, UnreachableError
 from sixfold_functions.deploy.agent.settings import Settings
 
@@ -199,7 +199,7 @@ async def test_a_poll_waits_for_a_command_and_is_answered_when_the_gateway_stops
         payload = json.loads(base64.b64decode(found["payload"]))
         assert (payload["deployment_id"], payload["instance"]) == ("polled", "poller")
 
-        later = command_queue.AgentCommandQueue(system.process)
+        later = routes.AgentCommandQueue(system.process)
         asking = asyncio.create_task(later.may_download("poller", payload["artifact"]))
         await asyncio.sleep(0)
         assert not asking.done()

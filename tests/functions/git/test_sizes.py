@@ -8,9 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from sixfold_functions.git import subprocess_environment
 from sixfold_functions.git.client import GitError, GitRepositories, git
-from sixfold_functions.git.storage import working_copy
+from sixfold_functions.git.storage import command, working_copy
 
 LARGE_BYTES = 64 << 20
 """Some 64 KB as they are pushed."""
@@ -18,8 +17,8 @@ LARGE_BYTES = 64 << 20
 
 def write(path: Path, kind: str, data: bytes) -> str:
     """Put an object into a repository as it is; its id."""
-    command = ["git", f"--git-dir={path}", "hash-object", "-w", "--literally", "--stdin", "-t", kind]
-    done = subprocess.run(command, input=data, capture_output=True, check=True, env=subprocess_environment.plain())
+    words = ["git", f"--git-dir={path}", "hash-object", "-w", "--literally", "--stdin", "-t", kind]
+    done = subprocess.run(words, input=data, capture_output=True, check=True, env=command.plain_environment())
     return done.stdout.decode().strip()
 
 

@@ -21,7 +21,7 @@ from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
 from sixfold.testing import ManualClock
 from sixfold_events.types.iam import IamCallRecorded
-from sixfold_functions.iam import admin, call_log, development_issuer
+from sixfold_functions.iam import admin, api_call, development_issuer
 from sixfold_functions.iam.capability import capability as identity_capability
 from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts.service import Sts
@@ -137,10 +137,10 @@ async def test_a_call_that_ends_in_a_fault_is_recorded(tmp_path: Path) -> None:
 async def test_worthless_tokens_do_not_fill_the_trail(tmp_path: Path) -> None:
     async with process_on(tmp_path) as process:
         async with http_of(process) as http:
-            for _ in range(3 * call_log.WINDOW_RECORDS_MAX):
+            for _ in range(3 * api_call.WINDOW_RECORDS_MAX):
                 answer = await http.post("/", data={**ASSUME, "WebIdentityToken": "a.b.c"})
                 assert answer.status_code == 400
-        assert len(await calls(process)) == call_log.WINDOW_RECORDS_MAX
+        assert len(await calls(process)) == api_call.WINDOW_RECORDS_MAX
 
 
 def anonymous(number: int, principal: str = "") -> IamCallRecorded:
@@ -160,20 +160,20 @@ async def test_a_flood_of_anonymous_calls_is_counted_not_copied() -> None:
     async def publish(call: IamCallRecorded) -> None:
         written.append(call)
 
-    log = call_log.RejectedCallLog(publish, clock)
+    log = api_call.RejectedCallLog(publish, clock)
     for number in range(1000):
         await log.record(anonymous(number))
-    assert len(written) == call_log.WINDOW_RECORDS_MAX
+    assert len(written) == api_call.WINDOW_RECORDS_MAX
     await log.record(anonymous(1, "operator"))
     assert written.pop().principal == "operator"
-    await settle(clock, call_log.WINDOW_S)
-    assert written[-1].action == call_log.SUMMED
-    assert written[-1].error_message.startswith(f"{1000 - call_log.WINDOW_RECORDS_MAX} more")
-    for number in range(call_log.WINDOW_RECORDS_MAX + 1):
+    await settle(clock, api_call.WINDOW_S)
+    assert written[-1].action == api_call.SUMMED
+    assert written[-1].error_message.startswith(f"{1000 - api_call.WINDOW_RECORDS_MAX} more")
+    for number in range(api_call.WINDOW_RECORDS_MAX + 1):
         await log.record(anonymous(number))
     await log.close()
     assert written[-1].error_message.startswith("1 more")
-    assert len(written) == 2 * (call_log.WINDOW_RECORDS_MAX + 1)
+    assert len(written) == 2 * (api_call.WINDOW_RECORDS_MAX + 1)
 
 
 async def test_a_sum_that_cannot_be_written_is_part_of_the_next() -> None:
@@ -184,11 +184,11 @@ async def test_a_sum_that_cannot_be_written_is_part_of_the_next() -> None:
             raise IamApiError("ServiceUnavailable", "the log is down")
         written.append(call)
 
-    log = call_log.RejectedCallLog(publish, clock)
-    for number in range(call_log.WINDOW_RECORDS_MAX + 5):
+    log = api_call.RejectedCallLog(publish, clock)
+    for number in range(api_call.WINDOW_RECORDS_MAX + 5):
         await log.record(anonymous(number))
     down[0] = True
-    await settle(clock, call_log.WINDOW_S)
+    await settle(clock, api_call.WINDOW_S)
     down[0] = False
     await log.close()
     assert written[-1].error_message.startswith("5 more")

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from sixfold_functions.mysql.backup import archive, retention
-from sixfold_functions.mysql.backup.archive import CHUNK_BYTES
+from sixfold_functions.mysql.backup import retention, snapshots
 from sixfold_functions.mysql.backup.retention import DAY_MS, HOUR_MS
+from sixfold_functions.mysql.backup.snapshots import CHUNK_BYTES
 from sixfold_functions.mysql.keys import Keys
 
 KEYS, GTID = Keys(bytes(32)), "0-7-25"
@@ -38,7 +38,7 @@ def files(folder: Path) -> dict[str, bytes]:
 
 
 async def packed(data: Path, keys: Keys = KEYS, gtid: str = GTID) -> list[bytes]:
-    return [frame async for frame in archive.pack(data, keys, gtid)]
+    return [frame async for frame in snapshots.pack(data, keys, gtid)]
 
 
 async def unpack(frames: Sequence[bytes], folder: Path) -> None:
@@ -47,7 +47,7 @@ async def unpack(frames: Sequence[bytes], folder: Path) -> None:
         for at in range(0, len(whole), 300_001):
             yield whole[at : at + 300_001]
 
-    await archive.unpack(parts(), KEYS, GTID, folder)
+    await snapshots.unpack(parts(), KEYS, GTID, folder)
 
 
 async def test_a_snapshot_has_the_tables_encrypted_and_no_binlog_and_a_local_copy_has_the_same(data: Path) -> None:
@@ -56,7 +56,7 @@ async def test_a_snapshot_has_the_tables_encrypted_and_no_binlog_and_a_local_cop
     assert sum(map(len, frames)) < sum(map(len, STORED.values())) - CHUNK_BYTES, "zeros take no room"
     await unpack(frames, data.with_name("new"))
     data.with_name("copy").mkdir()
-    archive.copy(data, data.with_name("copy"))
+    snapshots.copy_files(data, data.with_name("copy"))
     assert files(data.with_name("new")) == files(data.with_name("copy")) == STORED
 
 
@@ -75,13 +75,13 @@ CHANGES: dict[str, Callable[[list[bytes], list[bytes]], list[bytes]]] = {
 @pytest.mark.parametrize("change", CHANGES)
 async def test_a_changed_snapshot_is_refused(data: Path, change: str) -> None:
     frames = CHANGES[change](await packed(data), await packed(data))
-    with pytest.raises(archive.DamagedSnapshotError):
+    with pytest.raises(snapshots.DamagedSnapshotError):
         await unpack(frames, data.with_name("new"))
 
 
 @pytest.mark.parametrize(("keys", "gtid"), [(Keys(b"k" * 32), GTID), (KEYS, "0-7-24")])
 async def test_a_snapshot_of_another_database_or_transaction_is_refused(data: Path, keys: Keys, gtid: str) -> None:
-    with pytest.raises(archive.DamagedSnapshotError):
+    with pytest.raises(snapshots.DamagedSnapshotError):
         await unpack(await packed(data, keys, gtid), data.with_name("new"))
 
 
@@ -89,9 +89,9 @@ async def test_a_snapshot_of_another_database_or_transaction_is_refused(data: Pa
 async def test_a_snapshot_cannot_write_outside_its_folder(
     data: Path, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    listed = [archive.Entry("shop", -1), archive.Entry(name.format(data.parent), 0)]
-    monkeypatch.setattr(archive, "entries", lambda _: listed)
-    with pytest.raises(archive.DamagedSnapshotError, match="inside the data directory"):
+    listed = [snapshots.Entry("shop", -1), snapshots.Entry(name.format(data.parent), 0)]
+    monkeypatch.setattr(snapshots, "entries", lambda _: listed)
+    with pytest.raises(snapshots.DamagedSnapshotError, match="inside the data directory"):
         await unpack(await packed(data), data.with_name("new"))
     assert not data.with_name("outside").exists()
 

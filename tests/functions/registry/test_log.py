@@ -19,7 +19,7 @@ from sixfold_events import Event
 from sixfold_events.types.schema_registry import SchemaRegistered, SubjectChanged
 from sixfold_functions.schema_registry import subjects, topics
 from sixfold_functions.schema_registry.errors import RefusedError
-from sixfold_functions.schema_registry.store import Store
+from sixfold_functions.schema_registry.routes import Store
 from sixfold_functions.schema_registry.subjects import Decision, State
 
 
@@ -68,7 +68,7 @@ async def test_a_schema_that_is_purged_and_registered_at_once_keeps_its_text(ord
         register = subjects.register(state, subject, sent, 0)
         for decision in (purge, register) if order == "purge first" else (register, purge):
             decisions = iter([decision, Decision((), None)])  # a rejected request gives up
-            await store.write(lambda *_, left=decisions: next(left))  # type: ignore[misc]
+            await store.write(lambda *_, left=decisions: next(left))
         await store.close()
         assert state.uses(sent.wire_id)
         assert state.schemas[sent.wire_id].schema == sent.text

@@ -18,12 +18,12 @@ from tests.runtime.cli.commands import ORDER, ORDERS, Sixfold, eventually, prote
 from tests.support import brokers, disks, users
 
 from sixfold import bus, capability
-from sixfold.cli.doctor import checks
+from sixfold.cli import doctor
 from sixfold.files import credentials, system_file
 from sixfold.supervisor import formats
 from sixfold.testing.containers import KafkaContainer
 from sixfold_functions import sandbox
-from sixfold_functions.git import subprocess_environment
+from sixfold_functions.git.storage import command
 from sixfold_functions.root_key import root_key
 
 JOIN = """
@@ -61,7 +61,7 @@ def faults(results: dict[str, Any]) -> dict[str, Any]:
 @pytest.fixture(autouse=True)
 def programs_are_looked_up_again() -> Iterator[None]:
     """What is known of the machine's programs is cached for a process."""
-    caches = (sandbox.missing, subprocess_environment.version)
+    caches = (sandbox.missing, command.version)
     for each in caches:
         each.cache_clear()
     yield
@@ -168,12 +168,12 @@ def test_a_file_that_a_command_under_sudo_left_is_found() -> None:
         data_dir = Path(name)
         credentials.bootstrap(data_dir)
         users.give(data_dir, "nobody")
-        assert users.run_as("nobody", lambda: str(list(checks.data_folder(data_dir)))) == "[]"
-        [warning] = checks.data_folder(data_dir)
+        assert users.run_as("nobody", lambda: str(list(doctor.data_folder(data_dir)))) == "[]"
+        [warning] = doctor.data_folder(data_dir)
         assert warning.is_warning
         assert "sudo -u" in warning.fix
         token = credentials.create(data_dir, kind="agent", name="i-9")
-        said = users.run_as("nobody", lambda: str(list(checks.data_folder(data_dir))))
+        said = users.run_as("nobody", lambda: str(list(doctor.data_folder(data_dir))))
     assert f"cannot read and write {token.with_suffix('')}" in said
     assert "sudo chown -R" in said
 

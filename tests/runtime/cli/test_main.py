@@ -21,7 +21,7 @@ from tests.runtime.cli.commands import Sixfold, until
 from tests.support import commandline, disks
 
 from sixfold import bus, capability
-from sixfold.cli import base, main, output, streams
+from sixfold.cli import base, main, output
 from sixfold.files import system_file
 
 OURS = sorted(name for name, verb in main.VERBS.items() if verb.reference.startswith("sixfold.cli."))
@@ -61,7 +61,7 @@ def imports(*words: str) -> tuple[str, set[str]]:
 def test_the_help_lists_all_commands_without_importing_them() -> None:
     said, modules = imports("--help")
     commands = {name for name in modules if re.match(r"sixfold\.cli\.|sixfold_functions\..*\.cli", name)}
-    assert commands <= {"sixfold.cli.main", "sixfold.cli.streams"}
+    assert commands <= {"sixfold.cli.main"}
     assert modules & {*SLOW, "structlog", "uvicorn"} <= {"pygments"}
     for verb in (*OURS, "volume", "git", "pipeline", "deploy", "kms"):
         assert f" {verb} " in said, verb
@@ -403,9 +403,9 @@ def test_a_partly_written_text_is_completed(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(sys, "__stdout__", unbuffered)
     sys.stdout.write("lost after seven\n")
     assert raw.taken == b"lost af"
-    streams.whole()
+    main.buffer_streams()
     buffered = sys.stdout
-    streams.whole()
+    main.buffer_streams()
     assert sys.stdout is buffered
     sys.stdout.write("all of this arrives, at the end of its line\n")
     assert raw.taken.endswith(b"all of this arrives, at the end of its line\n")

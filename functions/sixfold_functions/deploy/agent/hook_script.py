@@ -1,6 +1,7 @@
-"""Runs a hook script in its own process group, with a timeout, and logs its output.
+"""Runs a hook's script or Ansible playbook in its own process group, with a timeout, and logs its output.
 
-Source: aws-codedeploy-agent, hook_executor.rb.
+Sources: aws-codedeploy-agent, hook_executor.rb; Ansible documentation, "Ansible Configuration Settings" and
+"Controlling where tasks run".
 """
 
 from __future__ import annotations
@@ -10,8 +11,10 @@ import codecs
 import contextlib
 import os
 import pwd
+import shutil
 import signal
 import subprocess
+import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import IO
@@ -19,6 +22,7 @@ from typing import IO
 from sixfold.errors import SixfoldError
 from sixfold_functions.deploy.agent import messages
 from sixfold_functions.deploy.agent.state_folder import Folder, pinned
+from sixfold_functions.deploy.revision.appspec import Script
 from sixfold_functions.sandbox import ask_to_end, describe_exit, wrapper
 
 TAIL_BYTES = messages.LOG_TAIL_BYTES_MAX
@@ -298,3 +302,58 @@ class _Pump:
             self._finish()
             os.close(self._read_end)
             self._read_end = -1
+
+
+# Playbooks run against the instance itself, with the instance's own `ansible-playbook`.
+
+ANSIBLE = "ansible-playbook"
+_ANSIBLE_OPTIONS = (
+    "--connection=local",
+    "--inventory=localhost,",
+    # By default, Ansible uses the newest Python in PATH. That may be a version manager's shim that does not work.
+    '--extra-vars={ansible_python_interpreter: "{{ ansible_playbook_python }}"}',
+)
+_ANSIBLE_SETTINGS = {
+    "ANSIBLE_HOST_PATTERN_MISMATCH": "error",  # otherwise a play for other hosts does nothing, and succeeds
+    "ANSIBLE_NOCOLOR": "true",
+}
+
+
+async def run_playbook(
+    archive: Path,
+    playbook: Script,
+    *,
+    environment: Mapping[str, str],
+    log: Log,
+    sandbox: Sequence[str],
+    temporary: Path | None,
+) -> None:
+    """Runs a playbook as `run` runs a script. `temporary` is the sandbox's folder for temporary files."""
+    name = playbook.location
+    if shutil.which(ANSIBLE, path=environment["PATH"]) is None:
+        problem = f"needs {ANSIBLE}, which is not in the agent's PATH; install ansible-core on this instance"
+        raise ScriptError("ScriptNotExecutable", name, problem)
+    uid, gid, _ = identity(name, playbook.runas)
+    # Ansible's own temporary files are in the user's home by default, which may be missing or outside the sandbox.
+    scratch = Path(tempfile.mkdtemp(prefix="sixfold-ansible-", dir=temporary))
+    try:
+        if uid is not None and gid is not None:
+            # Ansible opens files by their absolute paths, and other users cannot access the revision's folder.
+            archive = await asyncio.to_thread(shutil.copytree, archive, scratch / "revision", symlinks=True)
+            os.chown(scratch, uid, gid)
+        await run(
+            archive,
+            name,
+            timeout_s=playbook.timeout_s,
+            environment={
+                **environment,
+                **_ANSIBLE_SETTINGS,
+                **dict.fromkeys(("ANSIBLE_LOCAL_TEMP", "ANSIBLE_REMOTE_TEMP"), str(scratch)),
+            },
+            user=playbook.runas,
+            log=log,
+            sandbox=sandbox,
+            program=(ANSIBLE, *_ANSIBLE_OPTIONS, f"--extra-vars={playbook.variables}"),
+        )
+    finally:
+        await asyncio.to_thread(shutil.rmtree, scratch, ignore_errors=True)

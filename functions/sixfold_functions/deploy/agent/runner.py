@@ -26,7 +26,7 @@ from sixfold.files import private_files
 from sixfold.files.archive import unpack
 from sixfold.files.lock import FileLock
 from sixfold_functions.deploy import signed_command
-from sixfold_functions.deploy.agent import ansible, hook_script, installer, messages
+from sixfold_functions.deploy.agent import hook_script, installer, messages
 from sixfold_functions.deploy.agent.agent import backoff_s
 from sixfold_functions.deploy.agent.gateway_client import Connection, GatewayError, UnreachableError
 from sixfold_functions.deploy.agent.settings import Settings
@@ -181,7 +181,9 @@ class _Runner:
             )
         if script.variables is not None:
             temporary = self._folder.temporary if sandbox else None
-            await ansible.run(archive, script, environment=environment, log=log, sandbox=sandbox, temporary=temporary)
+            await hook_script.run_playbook(
+                archive, script, environment=environment, log=log, sandbox=sandbox, temporary=temporary
+            )
             return
         await hook_script.run(
             archive,

@@ -31,7 +31,7 @@ from sixfold_functions.git.api.request import (
     path_of,
 )
 from sixfold_functions.git.catalog import Document
-from sixfold_functions.git.objects.database import FOLDER, Commit, ObjectDatabase
+from sixfold_functions.git.object_database import FOLDER, Commit, ObjectDatabase
 from sixfold_functions.git.review import pull_requests
 
 KIND = "comment"

@@ -1,14 +1,26 @@
-"""Reads commits, files, folders and blobs, their differences, and the history of a file."""
+"""Commits: reads them with their files, folders, differences and history, and checks the parts of a new one."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import re
+from collections.abc import Callable, Iterable, Mapping
+from typing import NamedTuple
 
 from sixfold.gateway.aws.service import AwsError
-from sixfold_functions.git.api.changes import FILE_BYTES_MAX, MODE_NAMES
+from sixfold_functions.git import object_database
 from sixfold_functions.git.api.request import Operation, Request, Result, commit_of, object_id, path_of
-from sixfold_functions.git.objects import diff
-from sixfold_functions.git.objects.database import FOLDER, SUBMODULE, SYMLINK, Commit, Entry, ObjectDatabase
+from sixfold_functions.git.object_database import (
+    EXECUTABLE,
+    FILE,
+    FOLDER,
+    SUBMODULE,
+    SYMLINK,
+    Commit,
+    Entry,
+    ObjectDatabase,
+    Person,
+    TreeEditor,
+)
 
 COMMITS_MAX = 100
 """Maximum number of commits in one answer."""
@@ -93,7 +105,7 @@ def _history(request: Request, objects: ObjectDatabase) -> Result:
             f"The nextToken is not valid; pass that of the previous page, or use a clone for over {HISTORY_MAX} versions",
         )
     end = int(skipped) + size
-    found, versions = list(diff.history(objects, first.oid, path, end + 1).items()), []
+    found, versions = list(object_database.file_history(objects, first.oid, path, end + 1).items()), []
     for oid, children in found[int(skipped) : end]:
         commit = _with_id(objects, oid)
         entry = objects.entry(commit.tree, path)
@@ -161,10 +173,12 @@ def _differences(request: Request, objects: ObjectDatabase) -> Result:
         before = objects.entry(commit_of(objects, given["beforeCommitSpecifier"]).tree, before_path)
     if before is None and after is None:
         raise AwsError("PathDoesNotExistException", f"Could not find path {after_path}")
-    changed = diff.files(objects, *(each.oid if each and each.mode == FOLDER else "" for each in (before, after)))
+    changed = object_database.changed_files(
+        objects, *(each.oid if each and each.mode == FOLDER else "" for each in (before, after))
+    )
     old, new = (each if each and each.mode != FOLDER else None for each in (before, after))
     if old != new:
-        changed.append(diff.FileChange("", old, new))
+        changed.append(object_database.FileChange("", old, new))
     page = request.page("changes", ((each.path, each) for each in changed), size=size, cursor="NextToken")
     differences = [
         {
@@ -189,16 +203,16 @@ def _blob_differences(request: Request, objects: ObjectDatabase) -> Result:
         raise AwsError("ValidationException", f"contextLines is {context}; expected 0 to {CONTEXT_LINES_MAX}")
     before = _content(objects, given["beforeBlobId"]) if "beforeBlobId" in given else b""
     after = _content(objects, given["afterBlobId"])
-    is_binary = diff.is_binary(before) or diff.is_binary(after)
+    is_binary = object_database.is_binary(before) or object_database.is_binary(after)
     options = [f"--unified={context}", *(["--ignore-all-space"] if given.get("ignoreWhitespace") else [])]
-    hunks = [] if is_binary else diff.lines(objects, before, after, *options)
+    hunks = [] if is_binary else object_database.changed_lines(objects, before, after, *options)
     numbered = ((f"{index:09}", each) for index, each in enumerate(hunks))
     page = request.page("hunks", numbered, size=size, cursor="NextToken")
     sizes = {"beforeBlobSize": len(before), "afterBlobSize": len(after)}
     return {**page, "hunks": [_hunk(each) for each in page["hunks"]], "isBinary": is_binary, **sizes}
 
 
-def _hunk(hunk: diff.Hunk) -> Result:
+def _hunk(hunk: object_database.Hunk) -> Result:
     before, after, changes = iter(hunk.before), iter(hunk.after), []
     for line in hunk.lines:
         kind = {b"+": "ADD", b"-": "DELETE"}.get(line[:1], "CONTEXT")
@@ -226,3 +240,62 @@ OPERATIONS: Mapping[str, Operation] = {
     "GetFolder": _reading(_folder),
     "ListFileCommitHistory": _reading(_history),
 }
+
+
+# Helpers of the operations that make a commit: author and message, file modes, and size limits.
+
+MODES: Mapping[str, int] = {"NORMAL": FILE, "EXECUTABLE": EXECUTABLE, "SYMLINK": SYMLINK}
+MODE_NAMES: Mapping[int, str] = {mode: name for name, mode in MODES.items()}
+FILE_BYTES_MAX = 6 << 20
+"""Maximum size of a file that the API reads or writes, as at AWS."""
+FILES_MAX = 100
+"""Maximum number of files that one call changes, as at AWS."""
+NAME_CHARS_MAX, EMAIL_CHARS_MAX, MESSAGE_CHARS_MAX = 100, 256, 65_536
+_NOT_IN_HEADERS = re.compile(r"[<>\x00-\x1f]")
+
+
+class Authorship(NamedTuple):
+    """The author and message of a new commit."""
+
+    author: Person
+    message: str
+
+    def store(self, objects: ObjectDatabase, tree: str, parents: Iterable[str]) -> str:
+        """Makes the commit, stores it durably with all other new objects, and returns its id."""
+        commit = objects.add_commit(tree, parents, self.author, self.message)
+        objects.store()
+        return commit
+
+
+def authorship(request: Request, default_message: str) -> Authorship:
+    """Returns the author and message that a call gives. The default author is the caller. Raises AwsError."""
+    given, principal = request.given, request.call.principal
+    name, email = given.get("authorName") or given.get("name", ""), given.get("email", "")
+    message = given.get("commitMessage", default_message)
+    if len(name) > NAME_CHARS_MAX:
+        raise AwsError("NameLengthExceededException", f"The name has {len(name)} characters; use {NAME_CHARS_MAX}")
+    if len(email) > EMAIL_CHARS_MAX or _NOT_IN_HEADERS.search(email):
+        raise AwsError("InvalidEmailException", f"Expected an email of up to {EMAIL_CHARS_MAX} characters without < >")
+    if len(message) > MESSAGE_CHARS_MAX:
+        raise AwsError("CommitMessageLengthExceededException", f"The limit is {MESSAGE_CHARS_MAX} characters")
+    # Git drops these characters from names too.
+    name = _NOT_IN_HEADERS.sub("", name).strip() or (principal.name if principal else "sixfold")
+    return Authorship(Person(name, email, f"{int(request.now_s)} +0000"), message.replace("\0", ""))
+
+
+def new_blob(objects: ObjectDatabase, content: bytes) -> str:
+    """Adds the content of a file and returns its id. Raises AwsError if it is too large."""
+    if len(content) > FILE_BYTES_MAX:
+        raise AwsError(
+            "FileContentSizeLimitExceededException",
+            f"The file has {len(content)} bytes; the limit is {FILE_BYTES_MAX}; push it with git",
+        )
+    return objects.add_blob(content)
+
+
+def existing_file(tree: TreeEditor, path: str, code: str = "FileDoesNotExistException") -> Entry:
+    """Returns the file or link at a path. Raises AwsError with `code` if there is none."""
+    found = tree.file(path)
+    if found is None or found.mode not in MODE_NAMES:
+        raise AwsError(code, "Cannot find the specified file.")
+    return found

@@ -9,11 +9,18 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from sixfold.gateway.aws.service import AwsError
-from sixfold_functions.git.api import branches, changes
-from sixfold_functions.git.api.changes import FILES_MAX, MODE_NAMES, MODES
+from sixfold_functions.git.api import branches, commits
+from sixfold_functions.git.api.commits import FILES_MAX, MODE_NAMES, MODES
 from sixfold_functions.git.api.request import Operation, Request, Result, branch_ref, object_id, path_of
-from sixfold_functions.git.objects.database import FILE, FOLDER, SUBMODULE, Entry, ObjectDatabase
-from sixfold_functions.git.objects.tree_editor import PathConflictError, TreeEditor
+from sixfold_functions.git.object_database import (
+    FILE,
+    FOLDER,
+    SUBMODULE,
+    Entry,
+    ObjectDatabase,
+    PathConflictError,
+    TreeEditor,
+)
 
 Edit = Callable[[Mapping[str, Any], ObjectDatabase, TreeEditor], Result]
 """Changes the tree as the parameters say, and returns members of the answer. Raises AwsError."""
@@ -25,7 +32,7 @@ def _committing(edit: Edit, default_message: str) -> Operation:
     async def operation(request: Request) -> Result:
         ref = branch_ref(request.given["branchName"])
         repository = await request.repository(ref=ref)
-        authorship, parent = changes.authorship(request, default_message), request.given.get("parentCommitId", "")
+        authorship, parent = commits.authorship(request, default_message), request.given.get("parentCommitId", "")
         parent = parent and object_id(parent, "InvalidParentCommitIdException")
         is_first = not repository.tip(ref) and not await branches.names(request, repository)
         tip = "" if is_first else branches.tip_of(repository, ref)
@@ -87,7 +94,7 @@ def _file_to_replace(tree: TreeEditor, path: str) -> Entry | None:
 def _put_file(given: Mapping[str, Any], objects: ObjectDatabase, tree: TreeEditor) -> Result:
     path = path_of(given["filePath"])
     previous = _file_to_replace(tree, path)
-    entry = _entry(given, changes.new_blob(objects, given["fileContent"]), previous)
+    entry = _entry(given, commits.new_blob(objects, given["fileContent"]), previous)
     if entry == previous:
         raise AwsError(
             "SameFileContentException",
@@ -100,7 +107,7 @@ def _put_file(given: Mapping[str, Any], objects: ObjectDatabase, tree: TreeEdito
 
 def _delete_file(given: Mapping[str, Any], _objects: ObjectDatabase, tree: TreeEditor) -> Result:
     path = path_of(given["filePath"])
-    entry = changes.existing_file(tree, path)
+    entry = commits.existing_file(tree, path)
     tree.delete(path, keep_folder=given.get("keepEmptyFolders", False))
     return {"blobId": entry.oid, "filePath": path}
 
@@ -157,20 +164,20 @@ def _planned(given: Mapping[str, Any], objects: ObjectDatabase, tree: TreeEditor
         if source is None and "fileContent" not in each:
             raise AwsError("SourceFileOrContentRequiredException", f"{path} needs a fileContent or a sourceFile")
         if source is None:
-            entry = _entry(each, changes.new_blob(objects, each["fileContent"]), tree.file(path))
+            entry = _entry(each, commits.new_blob(objects, each["fileContent"]), tree.file(path))
         elif "fileContent" in each:
             raise AwsError("FileContentAndSourceFileSpecifiedException", f"{path} has both; give one of them")
         else:
-            original = changes.existing_file(tree, path_of(source["filePath"]))
+            original = commits.existing_file(tree, path_of(source["filePath"]))
             entry = _entry(each, original.oid, original)
         plan(path, entry, "PutFileEntryConflictException")
     moved = [each["sourceFile"] for each in puts if each.get("sourceFile", {}).get("isMove")]
     for path in (path_of(each["filePath"]) for each in (*moved, *deletions)):
-        changes.existing_file(tree, path)
+        commits.existing_file(tree, path)
         plan(path, None)
     for each in modes:
         path = path_of(each["filePath"])
-        plan(path, Entry(MODES[each["fileMode"]], changes.existing_file(tree, path).oid))
+        plan(path, Entry(MODES[each["fileMode"]], commits.existing_file(tree, path).oid))
     return planned
 
 

@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from sixfold.gateway.aws.service import AwsError
-from sixfold_functions.git import catalog, merge
-from sixfold_functions.git.api import changes
+from sixfold_functions.git import catalog, merge, object_database
+from sixfold_functions.git.api import commits
 from sixfold_functions.git.api.request import (
     HEADS,
     SHOWN_CHARS_MAX,
@@ -21,8 +21,7 @@ from sixfold_functions.git.api.request import (
     path_of,
 )
 from sixfold_functions.git.merge import Conflict, Merge, MergeHunk
-from sixfold_functions.git.objects import database, diff
-from sixfold_functions.git.objects.database import Entry, ObjectDatabase
+from sixfold_functions.git.object_database import Entry, ObjectDatabase
 from sixfold_functions.git.storage.object_reader import OID
 
 FAST_FORWARD, SQUASH, THREE_WAY = "FAST_FORWARD_MERGE", "SQUASH_MERGE", "THREE_WAY_MERGE"
@@ -32,7 +31,11 @@ UNREFERENCED_MAX = 20
 HUNKS_MAX, CONFLICT_FILES_MAX = 10, 100
 """Maximum number in one answer."""
 _ACCEPTED = {"ACCEPT_SOURCE": "source", "ACCEPT_DESTINATION": "destination"}
-_OBJECT_TYPES = {database.FOLDER: "DIRECTORY", database.SUBMODULE: "GIT_LINK", database.SYMLINK: "SYMBOLIC_LINK"}
+_OBJECT_TYPES = {
+    object_database.FOLDER: "DIRECTORY",
+    object_database.SUBMODULE: "GIT_LINK",
+    object_database.SYMLINK: "SYMBOLIC_LINK",
+}
 
 
 class Merged(NamedTuple):
@@ -56,7 +59,7 @@ async def merged_commit(
     `message` is the default commit message. If the destination already contains the source, the result is the
     destination's commit. Raises AwsError.
     """
-    authorship = changes.authorship(request, message)
+    authorship = commits.authorship(request, message)
 
     def work(objects: ObjectDatabase) -> Merged:
         if option == FAST_FORWARD:
@@ -108,8 +111,8 @@ def _resolve(request: Request, objects: ObjectDatabase, result: Merge) -> None:
         for member in ("replaceContents", "deleteFiles", "setFileModes")
     )
     paths = [path for path, _ in (*replaced, *deleted, *modes)]
-    if len(paths) > changes.FILES_MAX:
-        raise AwsError("MaximumConflictResolutionEntriesExceededException", f"The limit is {changes.FILES_MAX} entries")
+    if len(paths) > commits.FILES_MAX:
+        raise AwsError("MaximumConflictResolutionEntriesExceededException", f"The limit is {commits.FILES_MAX} entries")
     if len(set(paths)) < len(paths):
         raise AwsError("MultipleConflictResolutionEntriesException", "A file has several entries; give one for each")
     for path, _ in deleted:
@@ -127,22 +130,22 @@ def _resolve(request: Request, objects: ObjectDatabase, result: Merge) -> None:
     if not result.is_clean:
         raise _manual_merge()
     for path, each in modes:
-        file = changes.existing_file(result.tree, path, "InvalidConflictResolutionException")
-        result.tree.put(path, Entry(changes.MODES[each["fileMode"]], file.oid))
+        file = commits.existing_file(result.tree, path, "InvalidConflictResolutionException")
+        result.tree.put(path, Entry(commits.MODES[each["fileMode"]], file.oid))
 
 
 def _replacement(objects: ObjectDatabase, result: Merge, path: str, given: Mapping[str, Any]) -> Entry | None:
-    kind, mode = given["replacementType"], changes.MODES.get(given.get("fileMode", ""))
+    kind, mode = given["replacementType"], commits.MODES.get(given.get("fileMode", ""))
     if kind == "USE_NEW_CONTENT":
         if "content" not in given:
             raise AwsError("ReplacementContentRequiredException", f"USE_NEW_CONTENT for {path} needs content")
         present = result.tree.file(path)
-        kept = present.mode if present and present.mode in changes.MODE_NAMES else database.FILE
-        return Entry(mode or kept, changes.new_blob(objects, given["content"]))
+        kept = present.mode if present and present.mode in commits.MODE_NAMES else object_database.FILE
+        return Entry(mode or kept, commits.new_blob(objects, given["content"]))
     if "content" in given:
         raise AwsError("InvalidReplacementContentException", f"{kind} for {path} takes no content; use USE_NEW_CONTENT")
     entry = (result.conflicts.get(path) or result.sides_at(path)).sides[kind.removeprefix("KEEP_").lower()]
-    return Entry(mode, entry.oid) if entry and mode and entry.mode in changes.MODE_NAMES else entry
+    return Entry(mode, entry.oid) if entry and mode and entry.mode in commits.MODE_NAMES else entry
 
 
 def _specifiers(request: Request) -> tuple[str, str]:
@@ -298,7 +301,7 @@ def _batch_describe(request: Request, objects: ObjectDatabase, result: Merge) ->
         except AwsError as error:
             errors.append({"filePath": path, "exceptionName": error.code, "message": error.message})
     page = _page_of_conflicts(request, files if paths else result.conflicts)
-    described, room_bytes = [], database.OUTPUT_BYTES_MAX
+    described, room_bytes = [], object_database.OUTPUT_BYTES_MAX
     for file in page["conflicts"]:
         hunks = result.hunks(file)
         room_bytes -= sum(len(content) for each in hunks[:size] for _, content in each.sides.values())
@@ -319,7 +322,7 @@ def _hunk(hunk: MergeHunk) -> Result:
 
 def _metadata(objects: ObjectDatabase, result: Merge, file: Conflict, hunks: list[MergeHunk]) -> Result:
     present = {side: entry for side, entry in file.sides.items() if entry}
-    blobs = {side: entry for side, entry in present.items() if entry.mode in changes.MODE_NAMES}
+    blobs = {side: entry for side, entry in present.items() if entry.mode in commits.MODE_NAMES}
     contents = {side: objects.blob(entry.oid, merge.TEXT_BYTES_MAX) or b"" for side, entry in blobs.items()}
     types = {side: _OBJECT_TYPES.get(entry.mode, "FILE") for side, entry in present.items()}
     is_conflict, source, destination = file.path in result.conflicts, file.source, file.destination
@@ -329,9 +332,9 @@ def _metadata(objects: ObjectDatabase, result: Merge, file: Conflict, hunks: lis
     return {
         "filePath": file.path.encode(errors="surrogateescape").decode(errors="replace"),
         "fileSizes": {side: len(content) for side, content in contents.items()},
-        "fileModes": {side: changes.MODE_NAMES[entry.mode] for side, entry in blobs.items()},
+        "fileModes": {side: commits.MODE_NAMES[entry.mode] for side, entry in blobs.items()},
         "objectTypes": types,
-        "isBinaryFile": {side: diff.is_binary(content) for side, content in contents.items()},
+        "isBinaryFile": {side: object_database.is_binary(content) for side, content in contents.items()},
         "numberOfConflicts": max(int(of_content), sum(each.is_conflict for each in hunks if of_content)),
         "contentConflict": of_content,
         "fileModeConflict": is_conflict and merge.has_mode_conflict(file),

@@ -13,8 +13,7 @@ from sixfold.dashboard import blocks
 from sixfold.dashboard.blocks import Action, Block, Cell, Code, Facts, Link, Note, Page, Status, Table, Time, link
 from sixfold.dashboard.panel import Panel, View
 from sixfold.gateway.problems import Problem
-from sixfold_functions.git import access, catalog, client
-from sixfold_functions.git.objects import diff
+from sixfold_functions.git import access, catalog, client, object_database
 from sixfold_functions.git.review import pull_requests, routes
 from sixfold_functions.iam import client as iam
 
@@ -115,7 +114,7 @@ async def _files(view: View, name: str, ref: str, revision: str) -> list[Block]:
     place = Note([Code(revision), _repository(name, ref=ref), *(each for part in above for each in ("/", part))])
     if file:
         found = await call("GetFile", filePath=file)
-        if diff.is_binary(found["fileContent"]):
+        if object_database.is_binary(found["fileContent"]):
             return [place, Note(f"{file} is a binary file of {found['fileSize']:,} bytes.")]
         return [place, blocks.text(file, found["fileContent"], "code")]
     found = await call("GetFolder", folderPath=folder or "/")
@@ -152,7 +151,7 @@ async def _commit(view: View, name: str, revision: str, trail: list[Link]) -> Pa
     found = next(iter(await _log(view, name, revision, 1)), None)
     if found is None:
         raise Problem(404, f"repository '{name}' has no commits; push one first")
-    change = await _changes(view, name, (*found.parents, diff.EMPTY_TREE)[0], found.commit)
+    change = await _changes(view, name, (*found.parents, object_database.EMPTY_TREE)[0], found.commit)
     facts: dict[str, Cell] = {
         "Commit": [Code(found.commit), _repository(name, "Files", ref=found.commit)],
         "Author": found.author,

@@ -1,17 +1,22 @@
-"""Repositories and their tags."""
+"""Operations on repositories, their tags and their triggers."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
+from sixfold.aws_lambda import LambdaFunction
 from sixfold.gateway.aws import account
+from sixfold.gateway.aws.account import ACCOUNT, REGION
 from sixfold.gateway.aws.service import AwsError
-from sixfold_functions.git import access, catalog, client
-from sixfold_functions.git.api.request import Operation, Repository, Request, Result
+from sixfold.publisher import Publisher
+from sixfold_events.types.git import GitPushed
+from sixfold_functions.git import access, catalog, client, triggers
+from sixfold_functions.git.api.request import HEADS, SOURCE, Operation, Repository, Request, Result, branch_ref
 from sixfold_functions.git.transport import ssh_access
+from sixfold_functions.git.triggers import Trigger
 
 REPOSITORIES_MAX = 5000
 """Maximum number of repositories that the API creates; AWS's quota."""
@@ -62,7 +67,7 @@ def _no_keys() -> AwsError:
 
 
 async def _create(request: Request) -> Result:
-    name, tags = request.given["repositoryName"], _checked(request.given.get("tags", {}))
+    name, tags = request.given["repositoryName"], _checked_tags(request.given.get("tags", {}))
     await request.allow(access.arn(name))
     if tags:  # tags can give access, so they need a permission of their own
         await request.allow(access.arn(name), action="codecommit:TagResource")
@@ -168,7 +173,7 @@ async def _delete(request: Request) -> Result:
 # Tags.
 
 
-def _checked(tags: Mapping[str, str]) -> Mapping[str, str]:
+def _checked_tags(tags: Mapping[str, str]) -> Mapping[str, str]:
     if len(tags) > TAGS_MAX:
         raise AwsError("TooManyTagsException", f"There would be {len(tags)} tags; the limit is {TAGS_MAX}")
     if any(key.lower().startswith("aws:") for key in tags):
@@ -185,7 +190,7 @@ async def _tagged(request: Request) -> Repository:
 
 async def _tag(request: Request) -> Result:
     repository = await _tagged(request)
-    tags = _checked({**repository.settings.get("tags", {}), **request.given["tags"]})
+    tags = _checked_tags({**repository.settings.get("tags", {}), **request.given["tags"]})
     await request.change_settings(repository, tags=tags)
     return {}
 
@@ -201,14 +206,114 @@ async def _list_tags(request: Request) -> Result:
     return {"tags": (await _tagged(request)).settings.get("tags", {})}
 
 
+# Triggers. The caller needs the permission to use each destination.
+
+TRIGGERS_MAX, BRANCHES_MAX, CUSTOM_DATA_CHARS_MAX = 10, 10, 1000
+"""AWS's quotas."""
+_TRIGGER_NAME = re.compile(r"[^\x00-\x1f\x7f]{1,100}")
+_INVALID_DESTINATION = "InvalidRepositoryTriggerDestinationArnException"
+
+
+async def _checked_triggers(request: Request) -> Sequence[Trigger]:
+    """Returns the triggers of a call. Raises AwsError for an invalid one, or one that the caller may not use."""
+    given = request.given["triggers"]
+    if len(given) > TRIGGERS_MAX:
+        raise AwsError("MaximumRepositoryTriggersExceededException", f"The limit is {TRIGGERS_MAX} triggers")
+    names = [each["name"] for each in given]
+    if len(set(names)) < len(names) or not all(map(_TRIGGER_NAME.fullmatch, names)):
+        raise AwsError("InvalidRepositoryTriggerNameException", "Expected different names of 1 to 100 characters")
+    for each in given:
+        if not each["events"]:
+            raise AwsError("RepositoryTriggerEventsListRequiredException", "events is empty; expected for example all")
+        if len(each["events"]) > len(set(each["events"])) or ("all" in each["events"] and len(each["events"]) > 1):
+            raise AwsError("InvalidRepositoryTriggerEventsException", "Expected either all, or different other events")
+        if len(each.get("customData", "")) > CUSTOM_DATA_CHARS_MAX:
+            raise AwsError(
+                "InvalidRepositoryTriggerCustomDataException", f"The limit is {CUSTOM_DATA_CHARS_MAX} characters"
+            )
+        if len(each.get("branches", ())) > BRANCHES_MAX:
+            raise AwsError("MaximumBranchesExceededException", f"The limit is {BRANCHES_MAX} branches for a trigger")
+        for branch in each.get("branches", ()):
+            branch_ref(branch, "InvalidRepositoryTriggerBranchNameException")
+        await _allow_destination(request, each["destinationArn"])
+    return [{"branches": [], **each} for each in given]
+
+
+async def _allow_destination(request: Request, arn: str) -> None:
+    """Checks that the caller's policies allow the use of a destination.
+
+    AWS checks the destination's resource policy instead, but Sixfold has no such policies.
+    """
+    destination = triggers.destination_of(arn)
+    if destination is None:
+        raise AwsError(_INVALID_DESTINATION, "Repository trigger destination arn is incorrectly formatted")
+    name = destination.name
+    if destination.is_topic:
+        await request.allow(f"arn:aws:sns:{REGION}:{ACCOUNT}:{name}", action="sns:Publish")
+        return
+    await request.allow(f"arn:aws:lambda:{REGION}:{ACCOUNT}:function:{name}", action="lambda:InvokeFunction")
+    if not isinstance(request.gateway.functions.get(name), LambdaFunction):
+        raise AwsError(
+            _INVALID_DESTINATION, f"There is no Lambda handler {name}; a function for typed events can read git.pushed"
+        )
+
+
+def _destinations(wanted: Sequence[Trigger]) -> dict[str, str]:
+    """Returns the destinations for the audit trail. The custom data is left out, because it may be secret."""
+    return {f"destinationArn.{index}": each["destinationArn"] for index, each in enumerate(wanted, 1)}
+
+
+async def _put_triggers(request: Request) -> Result:
+    repository, configuration_id = await request.repository(), request.call.request_id
+    wanted = await _checked_triggers(request)
+    await request.record(noted=_destinations(wanted))
+    await request.change_settings(repository, triggers=wanted, configurationId=configuration_id)
+    return {"configurationId": configuration_id}
+
+
+async def _get_triggers(request: Request) -> Result:
+    repository = await request.repository()
+    return {"configurationId": repository.id, "triggers": [], **repository.settings}
+
+
+async def _test_triggers(request: Request) -> Result:
+    repository, wanted = await request.repository(), await _checked_triggers(request)
+    await request.record(noted=_destinations(wanted))
+    bus, call, failed = request.process.require_bus(), request.call, {}
+    for trigger in wanted:
+        branch = next(iter(trigger["branches"]), request.repositories.default_branch(repository.name))
+        push = GitPushed(
+            repository=repository.name,
+            ref=HEADS + branch.removeprefix(HEADS),
+            old="1" * 40,
+            new="2" * 40,  # as at AWS, the commit does not exist
+            pusher=f"{call.principal.kind}:{call.principal.name}" if call.principal else "",
+            pushed_at_ms=int(request.now_s * 1000),
+        )
+        outcome = await triggers.deliver(
+            bus, trigger, push, cause=call.request_id, configuration_id=call.request_id, name="TriggerEventTest"
+        )
+        if not isinstance(outcome, str):
+            await Publisher(bus, source=SOURCE, clock=request.process.clock).publish(outcome)
+        elif outcome:
+            failed[trigger["name"]] = outcome
+    return {
+        "successfulExecutions": [each["name"] for each in wanted if each["name"] not in failed],
+        "failedExecutions": [{"trigger": name, "failureMessage": reason} for name, reason in failed.items()],
+    }
+
+
 OPERATIONS: Mapping[str, Operation] = {
     "BatchGetRepositories": _batch_get,
     "CreateRepository": _create,
     "DeleteRepository": _delete,
     "GetRepository": _get,
+    "GetRepositoryTriggers": _get_triggers,
     "ListRepositories": _list,
     "ListTagsForResource": _list_tags,
+    "PutRepositoryTriggers": _put_triggers,
     "TagResource": _tag,
+    "TestRepositoryTriggers": _test_triggers,
     "UntagResource": _untag,
     "UpdateRepositoryDescription": _describe,
     "UpdateRepositoryEncryptionKey": _set_key,

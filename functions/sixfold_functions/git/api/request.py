@@ -14,10 +14,9 @@ from sixfold.gateway import Gateway
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.service import AwsError, Call
 from sixfold_events.types.git import NO_COMMIT
-from sixfold_functions.git import access, catalog, client, refs
+from sixfold_functions.git import access, catalog, client, object_database, refs
 from sixfold_functions.git.catalog import Catalog, Document
-from sixfold_functions.git.objects import database
-from sixfold_functions.git.objects.database import Commit, ObjectDatabase
+from sixfold_functions.git.object_database import Commit, ObjectDatabase
 from sixfold_functions.git.review import protection
 from sixfold_functions.git.storage.object_reader import OID
 from sixfold_functions.iam import client as iam
@@ -59,7 +58,7 @@ class Repository(NamedTuple):
 
     def tip(self, ref: str) -> str:
         """Returns the id that a full ref points to; empty if there is no such ref. Reads files."""
-        return database.read_ref(self.path, ref)
+        return object_database.read_ref(self.path, ref)
 
 
 class Request(iam.ApiCall):
@@ -130,7 +129,7 @@ class Request(iam.ApiCall):
         """Returns the result of `work`, which runs in a thread with the objects of a repository."""
 
         def run() -> T:
-            with database.opened(self.repositories, repository.name) as objects:
+            with object_database.opened(self.repositories, repository.name) as objects:
                 return work(objects)
 
         async with self._threads:
@@ -241,7 +240,7 @@ def branch_ref(name: str, code: str = "InvalidBranchNameException") -> str:
         raise AwsError(code, "Branch name cannot be empty")
     short = name.removeprefix(HEADS)
     is_ambiguous = short == "HEAD" or short.startswith(("-", "refs/")) or OID.fullmatch(short)
-    if is_ambiguous or len(short) > BRANCH_CHARS_MAX or not database.is_ref_name(HEADS + short):
+    if is_ambiguous or len(short) > BRANCH_CHARS_MAX or not object_database.is_ref_name(HEADS + short):
         raise AwsError(
             code, f"{name[:SHOWN_CHARS_MAX]!r} is not a valid branch name; see git check-ref-format --branch"
         )

@@ -14,7 +14,7 @@ from botocore.model import ListShape, OperationModel, Shape, StructureShape
 from sixfold.gateway import Gateway
 from sixfold.gateway.aws import service, validation
 from sixfold.gateway.aws.service import Address, AwsError, Call, Service
-from sixfold_functions.git import catalog, client, refs, subprocess_environment
+from sixfold_functions.git import catalog, client, refs
 from sixfold_functions.git.api import (
     approval_rules,
     branches,
@@ -24,11 +24,10 @@ from sixfold_functions.git.api import (
     merges,
     pull_requests,
     repositories,
-    triggers,
 )
 from sixfold_functions.git.api.request import Operation, Request, Result, Shared
-from sixfold_functions.git.objects.database import UnsafeObjectError
-from sixfold_functions.git.objects.tree_editor import PathConflictError
+from sixfold_functions.git.object_database import PathConflictError, UnsafeObjectError
+from sixfold_functions.git.storage import command
 from sixfold_functions.iam import client as iam
 
 _UNLOCKED = {**branches.OPERATIONS, **commits.OPERATIONS, **files.OPERATIONS, **merges.OPERATIONS}
@@ -39,7 +38,6 @@ OPERATIONS: Mapping[str, Operation] = {
     **comments.OPERATIONS,
     **pull_requests.OPERATIONS,
     **repositories.OPERATIONS,
-    **triggers.OPERATIONS,
 }
 _READING = ("Get", "List", "BatchGet", "Describe", "BatchDescribe", "Evaluate")
 
@@ -118,7 +116,7 @@ async def _run(request: Request, model: OperationModel) -> Result:
         raise AwsError("InvalidRepositoryNameException", str(error)) from None
     except refs.RefusedError as error:
         raise AwsError("AccessDeniedException", str(error)) from None
-    except subprocess_environment.GitMissingError as error:  # not a server error, which clients would retry
+    except command.GitMissingError as error:  # not a server error, which clients would retry
         raise AwsError("ManualMergeRequiredException", str(error)) from None
     except UnsafeObjectError as error:
         raise AwsError("InvalidPathException", f"Git refuses the change, as it would in a push: {error}") from None

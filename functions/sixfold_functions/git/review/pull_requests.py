@@ -18,8 +18,7 @@ from sixfold.gateway.aws import account
 from sixfold.process import Process
 from sixfold_events.types.git import CommitStatusPosted
 from sixfold_functions.catalog import Change, Document, Documents
-from sixfold_functions.git import client, merge, reflog
-from sixfold_functions.git.objects import database
+from sixfold_functions.git import client, merge, object_database, reflog
 from sixfold_functions.git.review import approval_rules, protection, statuses
 
 KIND, EVENT_KIND = "pull-request", "pull-request-event"
@@ -260,7 +259,7 @@ def _compare(
     """
     if pull.merging and pull.merging.commit == destination:  # the usual case during a merge
         return pull.merge_base, pull.merging
-    with database.opened(repositories, pull.repository) as objects:
+    with object_database.opened(repositories, pull.repository) as objects:
 
         def has_arrived(commit: str) -> bool:
             # `git gc` removes the commit of a merge that never moved the destination.

@@ -16,9 +16,8 @@ from pathlib import Path
 import structlog
 
 from sixfold import clock as clocks
-from sixfold_functions.git import subprocess_environment
 from sixfold_functions.git.settings import GitSettings
-from sixfold_functions.git.storage import folder_lock
+from sixfold_functions.git.storage import command, folder_lock
 from sixfold_functions.git.storage.command import git_bytes
 from sixfold_functions.git.storage.repositories import is_ref_name
 
@@ -50,7 +49,7 @@ async def repack_if_needed(repository: Path, settings: GitSettings) -> None:
             return
         before_s = clocks.SystemClock().now() - 2 * settings.call_timeout_s
         await asyncio.to_thread(_remove_leftovers, repository, before_s)
-        environment = subprocess_environment.serving(repository, settings)
+        environment = command.serving_environment(repository, settings)
         for step in _STEPS:
             # Relative paths stay in this repository if it is renamed meanwhile.
             words = ("-C", str(repository), "--git-dir=.", *step)

@@ -24,9 +24,9 @@ from dulwich.repo import Repo
 
 from sixfold import errors
 from sixfold.files import content_store, private_files, system_file
-from sixfold_functions.git import reflog, subprocess_environment
+from sixfold_functions.git import reflog
 from sixfold_functions.git.settings import GitSettings, ssh_address
-from sixfold_functions.git.storage import folder_lock
+from sixfold_functions.git.storage import command, folder_lock
 from sixfold_functions.git.storage.command import git, git_bytes
 from sixfold_functions.git.storage.errors import (
     FileNotInCommitError,
@@ -98,7 +98,7 @@ class GitRepositories:
             # for the format of refs, and ignore the variable.
             options = ("--quiet", "--bare", f"--initial-branch={branch}", "--template=", "--object-format=sha1")
             await git("init", *options, str(partial), extra={"GIT_DEFAULT_REF_FORMAT": "files"})
-            values = subprocess_environment.configuration(target, self.settings)
+            values = command.configuration(target, self.settings)
             # The server passes all settings with each call. These are also stored for people who run git in the folder.
             kept = {key: value for key, value in values.items() if key.startswith(("core.log", "core.fsync", "gc."))}
             if fast_forward_only:
@@ -218,7 +218,7 @@ class GitRepositories:
     async def run(self, name: str, *arguments: str, stdin: bytes = b"", bytes_max: int | None = None) -> bytes:
         """Runs a git command in a repository, with the server's settings. See `git_bytes`."""
         path = self.path(name)
-        environment = subprocess_environment.serving(path, self.settings)
+        environment = command.serving_environment(path, self.settings)
         words = ("--no-replace-objects", f"--git-dir={path}", *arguments)
         return await git_bytes(*words, extra=environment, stdin=stdin, bytes_max=bytes_max)
 
@@ -265,7 +265,7 @@ class GitRepositories:
     def _opened(self, name: str) -> Iterator[ObjectReader]:
         """Opens the objects of a repository. Use them from one thread only."""
         path = self.path(name)
-        with ObjectReader.opened(path, subprocess_environment.serving(path, self.settings)) as objects:
+        with ObjectReader.opened(path, command.serving_environment(path, self.settings)) as objects:
             yield objects
 
     def _commit(self, objects: ObjectReader, name: str, revision: str) -> Commit:

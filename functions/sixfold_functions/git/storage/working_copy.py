@@ -19,9 +19,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from sixfold_functions.git import subprocess_environment
 from sixfold_functions.git.settings import GitSettings
-from sixfold_functions.git.storage import folder_lock, lfs
+from sixfold_functions.git.storage import command, folder_lock, lfs
 from sixfold_functions.git.storage.command import git_bytes
 from sixfold_functions.git.storage.errors import (
     GitCommandError,
@@ -41,7 +40,7 @@ _GITMODULES_BYTES_MAX = 1 << 20
 _LINE_BYTES_MAX = 1 << 16
 """Maximum length of a line that git prints about one file. Linux allows paths of 4 KiB."""
 _REPOSITORY_PATH = re.compile(r"/(?:git|v1/repos)/([^/]+)")
-_SAFE = subprocess_environment.as_environment(
+_SAFE = command.as_environment(
     {
         "safe.directory": "*",
         "safe.bareRepository": "all",
@@ -104,9 +103,9 @@ class Checkout:
 
         Folders count as well: a few tree objects that refer to each other repeatedly can expand to billions of folders.
         """
-        command = ["git", "--no-replace-objects", f"--git-dir={repository}", "ls-tree", "-r", "-t", "--long", commit]
-        environment, contents = subprocess_environment.serving(repository, self._settings), _Contents()
-        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, env=environment) as child:
+        words = ["git", "--no-replace-objects", f"--git-dir={repository}", "ls-tree", "-r", "-t", "--long", commit]
+        environment, contents = command.serving_environment(repository, self._settings), _Contents()
+        with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, env=environment) as child:
             assert child.stdout is not None
             try:
                 for line in iter(functools.partial(child.stdout.readline, _LINE_BYTES_MAX), b""):

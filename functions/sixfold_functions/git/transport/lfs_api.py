@@ -19,8 +19,7 @@ from sixfold import errors
 from sixfold.gateway import Route
 from sixfold_functions.git import access
 from sixfold_functions.git.storage.errors import LfsObjectError
-from sixfold_functions.git.transport.child import ClientGoneError, RequestError
-from sixfold_functions.git.transport.service import GitService, status_of
+from sixfold_functions.git.transport.service import ClientGoneError, GitService, RequestError, status_of
 from sixfold_functions.git.transport.smart_http import Body, repository_of
 
 MEDIA_TYPE = "application/vnd.git-lfs+json"

@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 
 from sixfold.files.lock import FileLock
 from sixfold.process import Process
-from sixfold_functions.git import catalog, reflog, subprocess_environment
+from sixfold_functions.git import catalog, reflog
 from sixfold_functions.git.push_events import PushEventPublisher
-from sixfold_functions.git.storage import packing
+from sixfold_functions.git.storage import command, packing
 from sixfold_functions.git.storage.command import git_bytes
 from sixfold_functions.git.storage.errors import GitCommandError
 from sixfold_functions.git.storage.repositories import GitRepositories, is_ref_name
@@ -44,7 +44,7 @@ class Remote:
         extra |= {"GIT_SSL_CAINFO": os.environ["SSL_CERT_FILE"]} if "SSL_CERT_FILE" in os.environ else {}
         extra |= {
             "GIT_ALLOW_PROTOCOL": "http:https",
-            **subprocess_environment.as_environment({**(settings or {}), **own}),
+            **command.as_environment({**(settings or {}), **own}),
         }
         try:
             printed = await git_bytes(*words, extra=extra, stdin=stdin, bytes_max=LISTING_BYTES_MAX)
@@ -137,7 +137,7 @@ class Mirror:
         if not ids:
             return
         path = self._repositories.path(self._name)
-        settings = subprocess_environment.configuration(path, self._repositories.settings)
+        settings = command.configuration(path, self._repositories.settings)
         checks = ("receive.fsck", "receive.unpackLimit")
         settings |= {"fetch" + key.removeprefix("receive"): settings[key] for key in settings if key.startswith(checks)}
         options = (
@@ -157,7 +157,7 @@ class Mirror:
         if not values:
             return
         path = self._repositories.path(self._name)
-        environment = subprocess_environment.serving(path, self._repositories.settings, pusher=actor, options=options)
+        environment = command.serving_environment(path, self._repositories.settings, pusher=actor, options=options)
         packing.remove_stale_ref_locks(path, values)
         lines = "".join(f"update {ref}\0{value}\0\0" for ref, value in values.items()).encode(errors="surrogateescape")
         await git_bytes(

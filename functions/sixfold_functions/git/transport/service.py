@@ -1,5 +1,8 @@
 """Serves fetches and pushes for HTTP and SSH: checks permissions, protections and limits, and publishes events.
 
+A `git upload-pack` or `git receive-pack` process serves each request. Requests and responses are never completely in
+memory: each side is read only as fast as the other side accepts data.
+
 Source: git's `gitprotocol-pack` and `gitprotocol-v2`.
 """
 
@@ -8,10 +11,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import signal
 from collections import defaultdict
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Literal
 
 import msgspec
 
@@ -19,15 +24,16 @@ from sixfold import errors
 from sixfold.bus.base import BusError
 from sixfold.files.credentials import Principal
 from sixfold.process import Process
-from sixfold_functions.git import access, catalog, subprocess_environment
+from sixfold_functions.git import access, catalog
 from sixfold_functions.git.maintenance import RepositoryMaintenance
 from sixfold_functions.git.review import protection
-from sixfold_functions.git.storage import packing
+from sixfold_functions.git.storage import command, packing
+from sixfold_functions.git.storage.command import GitProcess
 from sixfold_functions.git.storage.errors import RepositoryBusyError, RepositoryNameError, RepositoryNotFoundError
 from sixfold_functions.git.storage.repositories import GitRepositories, is_ref_name
 from sixfold_functions.git.transport import pkt_line
-from sixfold_functions.git.transport.child import Child, ClientGoneError, Program, RequestError
 
+Program = Literal["git-upload-pack", "git-receive-pack"]
 PROGRAMS: Mapping[str, Program] = {"git-upload-pack": "git-upload-pack", "git-receive-pack": "git-receive-pack"}
 LATE = (
     "sixfold: the refs are updated, but the git.pushed events are delayed because the event bus is unavailable; "
@@ -39,6 +45,99 @@ _STATUS = (
     (RepositoryNotFoundError | RepositoryNameError, 404),
     (RepositoryBusyError | BusError, 503),
 )
+
+
+class RequestError(errors.SixfoldError):
+    """The request cannot be served. `status` is the HTTP status of the response."""
+
+    def __init__(self, status: int, message: str) -> None:
+        super().__init__(message)
+        self.status = status
+
+
+class ClientGoneError(Exception):
+    """The client closed the connection before the end of its request."""
+
+
+class Child:
+    """A git process with an idle timeout."""
+
+    def __init__(self, process: GitProcess, idle_timeout_s: float) -> None:
+        self.process = process
+        self._idle_timeout_s = idle_timeout_s
+        self._taken = 0
+
+    @classmethod
+    @contextlib.asynccontextmanager
+    async def of(
+        cls, program: Program, repository: Path, *options: str, environment: Mapping[str, str], idle_timeout_s: float
+    ) -> AsyncIterator[Child]:
+        """Starts the process. At the end of the `with` block, ends its process group."""
+        # Errors for the client are sent on a side band; stderr goes to the gateway's log.
+        async with GitProcess.started(
+            [program.removeprefix("git-"), *options, str(repository)], environment
+        ) as process:
+            yield cls(process, idle_timeout_s)
+
+    async def feed(self, request: AsyncIterable[bytes], head: Iterable[bytes] = ()) -> None:
+        """Writes the client's request to git's input. `head` has the chunks that were already read from `request`.
+
+        If the process stops reading, the rest is still read and discarded.
+        """
+        chunks = aiter(request)
+        with contextlib.suppress(BrokenPipeError):
+            for chunk in head:
+                await self._take(chunk)
+            async for chunk in chunks:
+                await self._take(chunk)
+        async for _ in chunks:
+            pass
+        self.process.close_input()
+
+    async def _take(self, chunk: bytes) -> None:
+        await self.process.write(chunk)
+        self._taken += 1
+
+    async def output(self) -> AsyncIterator[bytes]:
+        """Yields the output until the process ends. Raises RequestError if it is idle for too long."""
+        while True:
+            taken = self._taken
+            try:
+                async with asyncio.timeout(self._idle_timeout_s):
+                    chunk = await self.process.read()
+            except TimeoutError:
+                if self._taken != taken:
+                    continue  # a long upload: git is still reading
+                raise RequestError(
+                    504, f"git made no progress for {self._idle_timeout_s:.0f} s and was stopped; try again"
+                ) from None
+            if not chunk:
+                return
+            yield chunk
+
+    async def ended(self) -> int:
+        """Waits for the end of the process and returns its exit code."""
+        async with asyncio.timeout(self._idle_timeout_s):
+            return await self.process.wait()
+
+    @contextlib.asynccontextmanager
+    async def beside(self, work: Coroutine[None, None, None]) -> AsyncIterator[asyncio.Task[None]]:
+        """Runs `work` as a task during the `with` block and cancels it at the end.
+
+        If `work` fails, the process is ended, which ends its output as well.
+        """
+
+        def finished(task: asyncio.Task[None]) -> None:
+            if not task.cancelled() and task.exception() is not None:
+                self.process.signal(signal.SIGTERM)
+
+        task = asyncio.create_task(work)
+        task.add_done_callback(finished)
+        try:
+            yield task
+        finally:
+            task.cancel()
+            await asyncio.wait([task])
 
 
 def status_of(error: errors.SixfoldError) -> int:
@@ -110,7 +209,7 @@ class GitService:
         is_constant = (program, protocol) == ("git-upload-pack", _VERSION_2)
         if is_constant and self._features:
             return self._features
-        environment = subprocess_environment.serving(path, self.settings, protocol=protocol)
+        environment = command.serving_environment(path, self.settings, protocol=protocol)
         async with (
             self._turn(self._fetches[name]),
             self._child(program, path, environment, "--stateless-rpc", "--advertise-refs") as child,
@@ -137,7 +236,7 @@ class GitService:
     async def _fetch(self, exchange: Exchange) -> None:
         """Serves a fetch. Stops git if the client disconnects."""
         path = await self.admit(exchange.principal, exchange.repository, writes=False)
-        environment = subprocess_environment.serving(path, self.settings, protocol=exchange.protocol)
+        environment = command.serving_environment(path, self.settings, protocol=exchange.protocol)
         options = ("--stateless-rpc",) if exchange.stateless else ()
         async with (
             self._turn(self._fetches[exchange.repository]),
@@ -241,7 +340,7 @@ class GitService:
         if deleted := [ref for ref, change in commands.changes if change == "delete"]:
             await self._maintenance.publication.before_deletion(name, deleted, pusher, commands.options)
         packing.remove_stale_ref_locks(path, refs)
-        environment = subprocess_environment.serving(
+        environment = command.serving_environment(
             path, self.settings, pusher=pusher, options=commands.options, may_force=may_force
         )
         report = pkt_line.ReportBuffer(self.settings.commands_bytes_max)

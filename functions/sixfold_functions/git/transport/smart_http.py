@@ -20,8 +20,15 @@ from sixfold.gateway import Route
 from sixfold_functions.git import access
 from sixfold_functions.git.storage.command import CHUNK_BYTES
 from sixfold_functions.git.transport import pkt_line
-from sixfold_functions.git.transport.child import ClientGoneError, Program, RequestError
-from sixfold_functions.git.transport.service import PROGRAMS, Exchange, GitService, status_of
+from sixfold_functions.git.transport.service import (
+    PROGRAMS,
+    ClientGoneError,
+    Exchange,
+    GitService,
+    Program,
+    RequestError,
+    status_of,
+)
 
 log = structlog.get_logger()
 

@@ -28,8 +28,7 @@ from sixfold.process import Process
 from sixfold_functions.git import access, settings
 from sixfold_functions.git.storage.command import CHUNK_BYTES
 from sixfold_functions.git.transport import ssh_access
-from sixfold_functions.git.transport.child import ClientGoneError, RequestError
-from sixfold_functions.git.transport.service import PROGRAMS, Exchange, GitService
+from sixfold_functions.git.transport.service import PROGRAMS, ClientGoneError, Exchange, GitService, RequestError
 from sixfold_functions.iam import client as iam
 
 LOGIN_S = 30.0

@@ -1,4 +1,4 @@
-"""IAM API operations for managed policies and for the policies of users, groups and roles."""
+"""IAM API operations for managed policies, for the policies of users, groups and roles, and for simulating them."""
 
 from __future__ import annotations
 
@@ -9,12 +9,14 @@ from typing import Any
 from msgspec.structs import replace
 
 from sixfold_events.types.iam import GroupChanged, PolicyChanged, RoleDefined, UserChanged
-from sixfold_functions.iam import aws_policies, directory
+from sixfold_functions.iam import authorization, aws_policies, directory
 from sixfold_functions.iam.api import groups, operation, roles, users
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
-from sixfold_functions.iam.directory import Group, Managed, Role, User, policy_arn
+from sixfold_functions.iam.directory import Group, InvalidEntryError, Managed, Named, Role, User, policy_arn
 from sixfold_functions.iam.errors import IamApiError
-from sixfold_functions.policy import document
+from sixfold_functions.iam.explain import session_of
+from sixfold_functions.policy import condition_keys, document, explain
+from sixfold_functions.policy.document import Policy, Request
 
 # Inline policies, and attachments of managed policies.
 
@@ -378,3 +380,74 @@ MANAGED_OPERATIONS = {
     "DeletePolicyVersion": Operation(delete_version, resource, changes=True),
     "ListEntitiesForPolicy": Operation(entities_for, resource),
 }
+
+
+# Simulation. As in AWS, key policies and grants are not included; `sixfold policy explain` includes them.
+
+SIMULATED_CALLS_MAX = 1000
+"""Maximum number of actions multiplied by resources in a simulation."""
+
+
+def simulate(ask: OperationRequest) -> OperationResult:
+    """Handles SimulatePrincipalPolicy, with results in pages."""
+    if ask.get("PermissionsBoundaryPolicyInputList") or ask.get("ResourcePolicy"):
+        raise IamApiError("InvalidInput", "ResourcePolicy and PermissionsBoundaryPolicyInputList are not supported")
+    try:
+        session = session_of(ask.directory, ask.parameters["PolicySourceArn"], ask.now_ms / 1000, tags={})
+        own, boundary, _ = authorization.policies_of(ask.directory, session)
+        given = [
+            (f"PolicyInputList.{number}", document.permission(text))
+            for number, text in enumerate(ask.get("PolicyInputList", ()), 1)
+        ]
+    except InvalidEntryError as error:
+        raise IamApiError("NoSuchEntity", "Unable to retrieve specified IAM entity.") from error
+    except document.MalformedPolicyError as error:
+        raise IamApiError("InvalidInput", str(error)) from error
+    policies = [*((each.label, each.policy) for each in own), *given]
+    context = authorization.principal_context(ask.directory, session, ask.now_ms / 1000)
+    context |= {
+        condition_keys.spelled(each["ContextKeyName"]): tuple(each["ContextKeyValues"])
+        for each in ask.get("ContextEntries", ())
+    }
+    calls = [
+        (action, resource) for action in ask.parameters["ActionNames"] for resource in ask.get("ResourceArns", ["*"])
+    ]
+    if len(calls) > SIMULATED_CALLS_MAX:
+        raise IamApiError(
+            "InvalidInput",
+            f"The call has {len(calls)} combinations of actions and resources, expected at most {SIMULATED_CALLS_MAX}",
+        )
+    results = {
+        f"{number:05}": _simulated(policies, boundary, Request(action, resource, context))
+        for number, (action, resource) in enumerate(calls)
+    }
+    return OperationResult(operation.page(ask, "EvaluationResults", results, lambda each: each))
+
+
+def _simulated(policies: list[tuple[str, Policy]], boundary: Named | None, request: Request) -> dict[str, Any]:
+    found = explain.findings(policies, request)
+    decided = explain.decision(found)
+    bounded: dict[str, Any] = {}
+    if boundary is not None:
+        limit = document.evaluate([boundary.policy], request)
+        bounded = {"PermissionsBoundaryDecisionDetail": {"AllowedByPermissionsBoundary": limit.allowed}}
+        if limit.denied or (not limit.allowed and decided == "allowed"):
+            decided = "explicitDeny" if limit.denied else "implicitDeny"
+    effect = "Deny" if decided == "explicitDeny" else "Allow"
+    matched = [each for each in found if each.applies and each.effect == effect]
+    return {
+        "EvalActionName": request.action,
+        "EvalResourceName": request.resource,
+        "EvalDecision": decided,
+        "MatchedStatements": [{"SourcePolicyId": each.source, "SourcePolicyType": "IAM Policy"} for each in matched],
+        "MissingContextValues": explain.missing(policies, request),
+        **bounded,
+    }
+
+
+def _simulated_entity(ask: OperationRequest) -> str:
+    """Returns the ARN of the user or role that is simulated."""
+    return str(ask.parameters["PolicySourceArn"])
+
+
+SIMULATION_OPERATIONS = {"SimulatePrincipalPolicy": Operation(simulate, _simulated_entity)}

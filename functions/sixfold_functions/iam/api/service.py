@@ -20,19 +20,10 @@ from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.supervisor import control
 from sixfold_functions.iam import authorization
-from sixfold_functions.iam.api import (
-    groups,
-    instance_profiles,
-    oidc_providers,
-    policies,
-    roles,
-    simulate,
-    ssh_keys,
-    users,
-)
+from sixfold_functions.iam.api import groups, instance_profiles, oidc_providers, policies, roles, ssh_keys, users
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
+from sixfold_functions.iam.api_call import Recorder, caller_of
 from sixfold_functions.iam.authentication import session_keys
-from sixfold_functions.iam.call_log import Recorder, caller_of
 from sixfold_functions.iam.directory import FRESH_S, Directory, open_directory
 from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts import sessions
@@ -50,7 +41,7 @@ OPERATIONS: Mapping[str, Operation] = {
     **policies.MANAGED_OPERATIONS,
     **instance_profiles.OPERATIONS,
     **oidc_providers.OPERATIONS,
-    **simulate.OPERATIONS,
+    **policies.SIMULATION_OPERATIONS,
 }
 
 

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from sixfold_events.types.iam import SshPublicKey
 from sixfold_functions.iam.api import operation, users
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
-from sixfold_functions.iam.call_log import OPERATOR_SESSION_S
+from sixfold_functions.iam.api_call import OPERATOR_SESSION_S
 from sixfold_functions.iam.directory import Directory, User
 from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts import sessions

@@ -1,7 +1,7 @@
 """Serves AWS's Security Token Service (STS), version 2011-06-15.
 
 Every call is recorded in `iam.calls` before its response is sent; if that fails, the call is rejected. Of rejected
-calls without a credential, `call_log.py` records only some. Source: AWS STS API reference.
+calls without a credential, `api_call.py` records only some. Source: AWS STS API reference.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from sixfold.publisher import Publisher
 from sixfold_events import Event
 from sixfold_events.types.iam import IamCallRecorded, TokenUsed
 from sixfold_functions.iam import authorization
+from sixfold_functions.iam.api_call import OPERATOR_SESSION_S, Recorder, RejectedCallLog, caller_of
 from sixfold_functions.iam.authentication import session_keys
-from sixfold_functions.iam.call_log import OPERATOR_SESSION_S, Recorder, RejectedCallLog, caller_of
 from sixfold_functions.iam.directory import ACCOUNT, FRESH_S, Directory, open_directory
 from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts import assume_role, oidc, sessions

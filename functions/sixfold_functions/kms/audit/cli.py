@@ -5,18 +5,32 @@ from __future__ import annotations
 import asyncio
 import collections
 import json
+from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import typer
+from rich import progress
 from rich.markup import escape
 
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.cli import base, output
+from sixfold_events import Event
 from sixfold_events.types.kms import AuditCheckpointed, AuditRecordAppended
-from sixfold_functions.kms.audit import proofs, reader
-from sixfold_functions.kms.audit.checkpoints import Checked, NoteError, Saved, Verifier, check, open_checkpoint, signer
+from sixfold_functions.kms.audit import entries, proofs
+from sixfold_functions.kms.audit.checkpoints import (
+    Checked,
+    NoteError,
+    Saved,
+    Verifier,
+    check,
+    checkpoint_of,
+    open_checkpoint,
+    several,
+    signer,
+    verifier_of,
+)
 from sixfold_functions.kms.audit.entries import links_of
 from sixfold_functions.kms.topics import topics
 from sixfold_functions.root_key import root_key
@@ -77,7 +91,7 @@ def checkpoints(
 
     Example:  sixfold audit checkpoints --wait > saved.txt
     """
-    found = base.run(_wait_for_checkpoints(ctx) if wait else reader.from_log(ctx)).checkpoints
+    found = base.run(_wait_for_checkpoints(ctx) if wait else from_log(ctx)).checkpoints
     newest: dict[str, AuditCheckpointed] = {}
     for each in found:
         newest[each.chain] = max(newest.get(each.chain, each), each, key=lambda one: one.size)
@@ -90,13 +104,13 @@ def checkpoints(
     _print("\n".join(each.note for each in chosen))
 
 
-async def _wait_for_checkpoints(ctx: typer.Context) -> reader.Trail:
+async def _wait_for_checkpoints(ctx: typer.Context) -> Trail:
     """Waits until signed checkpoints include all current entries. Returns the audit trail. Raises SixfoldError."""
-    wanted = _sizes(await reader.from_log(ctx))
+    wanted = _sizes(await from_log(ctx))
     clock = clocks.SystemClock()
     deadline = clock.monotonic() + WAIT_S
     while True:
-        trail = await reader.from_log(ctx)
+        trail = await from_log(ctx)
         signed = dict.fromkeys(wanted, 0)
         for each in trail.checkpoints:
             signed[each.chain] = max(signed.get(each.chain, 0), each.size)
@@ -111,7 +125,7 @@ async def _wait_for_checkpoints(ctx: typer.Context) -> reader.Trail:
         await clock.sleep(LOOK_S)
 
 
-def _sizes(trail: reader.Trail) -> dict[str, int]:
+def _sizes(trail: Trail) -> dict[str, int]:
     """Returns the number of audit entries for each topic partition that they come from."""
     return dict(collections.Counter(entry.chain for entry in trail.entries))
 
@@ -138,14 +152,14 @@ def prove(
     """
 
     async def run() -> proofs.Proof:
-        verifiers = reader.needed_keys(ctx, key)
-        saved = reader.saved(from_checkpoint, verifiers)
+        verifiers = needed_keys(ctx, key)
+        saved = saved_checkpoints(from_checkpoint, verifiers)
         if file:
-            entries, signed = reader.from_files(file), reader.saved(checkpoints, verifiers)
+            entries, signed = from_files(file), saved_checkpoints(checkpoints, verifiers)
             if not signed:
                 raise errors.UsageError("--file needs --checkpoints, because a proof contains a signed checkpoint")
         else:
-            trail = await reader.from_log(ctx)
+            trail = await from_log(ctx)
             entries, signed = trail.entries, _with_valid_signature(trail.checkpoints, verifiers)
         try:
             wanted = event_id or proofs.newest(entries, signed)
@@ -197,7 +211,7 @@ def tail(
         entries: list[AuditRecordAppended] = []
         async with base.process(ctx) as process:
             await process.require_bus().create_topics(topics)
-            follower = process.follower(reader.LINKS, lambda event: entries.extend(links_of(event)))
+            follower = process.follower(LINKS, lambda event: entries.extend(links_of(event)))
             try:
                 await follower.catch_up()
                 del entries[: max(0, len(entries) - limit)]
@@ -246,14 +260,14 @@ def verify(
             raise errors.UsageError(
                 "--file needs --checkpoints or --from-checkpoint, because changes are detected with checkpoints"
             )
-        verifiers = reader.needed_keys(ctx, key)
-        saved = [each for _, each in reader.saved(from_checkpoint, verifiers)]
+        verifiers = needed_keys(ctx, key)
+        saved = [each for _, each in saved_checkpoints(from_checkpoint, verifiers)]
         logged: list[AuditCheckpointed] | None = None
         if file is None:
-            entries, logged = await reader.from_log(ctx)
+            entries, logged = await from_log(ctx)
         else:
-            entries, logged = reader.from_files(file), reader.checkpoints_from(checkpoints) if checkpoints else None
-        shown = reader.shown(entries, "checking the entries")
+            entries, logged = from_files(file), checkpoints_from(checkpoints) if checkpoints else None
+        shown = with_progress(entries, "checking the entries")
         return len(entries), check(shown, logged, verifiers, saved)
 
     count, found = base.run(run())
@@ -271,10 +285,10 @@ def _verify_proof(
     ctx: typer.Context, path: Path, key: Path | None, from_checkpoint: Path | None, *, as_json: bool
 ) -> None:
     async def run() -> tuple[dict[str, Any], Saved]:
-        verifiers = reader.needed_keys(ctx, key)
-        saved = [each for _, each in reader.saved(from_checkpoint, verifiers)]
+        verifiers = needed_keys(ctx, key)
+        saved = [each for _, each in saved_checkpoints(from_checkpoint, verifiers)]
         try:
-            return proofs.check(proofs.read(reader.read(path)), verifiers, saved)
+            return proofs.check(proofs.read(_read(path)), verifiers, saved)
         except proofs.ProofError as error:
             raise errors.SixfoldError(f"{path} is not a valid proof: {error}") from error
 
@@ -315,3 +329,118 @@ def _print_entry(entry: AuditRecordAppended, *, as_json: bool) -> None:
 app.command()(key)
 app.command()(checkpoints)
 app.command()(prove)
+
+
+# Reading entries, checkpoints and verifier keys, from topics or files.
+
+LINKS, CHECKPOINTS = "kms.audit", "kms.audit.checkpoints"
+LONG = 20_000
+"""Number of entries from which a progress bar is shown; verifying them takes about a second."""
+
+
+class Trail(NamedTuple):
+    """All entries and checkpoints, in the order of their topics."""
+
+    entries: list[AuditRecordAppended]
+    checkpoints: list[AuditCheckpointed]
+
+
+def with_progress(entries: Sequence[AuditRecordAppended], what: str) -> Iterable[AuditRecordAppended]:
+    """Yields the entries and shows a progress bar on a terminal if there are many."""
+    disabled = len(entries) < LONG or not output.errors.is_terminal
+    return progress.track(entries, what, console=output.errors, transient=True, disable=disabled)
+
+
+async def from_log(ctx: typer.Context) -> Trail:
+    """Reads the audit entries and checkpoints from their topics, up to the current end."""
+    trail = Trail([], [])
+
+    def take(event: Event) -> None:
+        trail.entries.extend(entries.links_of(event))
+        if isinstance(event, AuditCheckpointed):
+            trail.checkpoints.append(event)
+
+    async with base.process(ctx) as process:
+        await process.require_bus().create_topics(topics)
+        # Read the checkpoints first: the entries that they include are then certainly in the other topic.
+        for topic in (CHECKPOINTS, LINKS):
+            follower = process.follower(topic, take)
+            try:
+                await follower.catch_up()
+            finally:
+                await follower.close()
+    return trail
+
+
+def from_files(path: Path) -> list[AuditRecordAppended]:
+    """Reads a file with the output of `sixfold audit tail --json`. Raises UsageError."""
+    found = []
+    for number, line in enumerate(_read(path).splitlines(), 1):
+        try:
+            found.append(entries.parse(line))
+        except entries.NoLinkError as error:
+            raise errors.UsageError(f"{path}, line {number}: {error}") from error
+    return found
+
+
+def checkpoints_from(path: Path) -> list[AuditCheckpointed]:
+    """Reads a file with the output of `sixfold audit checkpoints`. Raises UsageError.
+
+    Does not verify the signatures.
+    """
+    found = []
+    try:
+        for note in several(_read_text(path)):
+            said = checkpoint_of(note.rpartition("\n\n")[0] + "\n")
+            chain = said.origin.rpartition("/")[2]
+            found.append(AuditCheckpointed(chain=chain, size=said.size, note=note, signed_at_ms=0))
+    except NoteError as error:
+        raise errors.UsageError(f"{path}: {error}") from error
+    return found
+
+
+def needed_keys(ctx: typer.Context, path: Path | None) -> tuple[Verifier, ...]:
+    """Reads verifier keys from a file, one per line. Raises UsageError.
+
+    Without a file, returns the key of this system.
+    """
+    if path is None:
+        try:
+            return (signer(root_key.open_root(base.settings(ctx).data_dir)).verifier,)
+        except root_key.RootKeyError as error:
+            raise errors.UsageError(f"there is no verifier key: {error}; specify a file with --key") from error
+    try:
+        found = tuple(verifier_of(line) for line in _read_text(path).splitlines() if line.strip())
+    except NoteError as error:
+        raise errors.UsageError(f"{path}: {error}") from error
+    if not found:
+        raise errors.UsageError(f"{path} contains no verifier key; create it with `sixfold audit key`")
+    return found
+
+
+def saved_checkpoints(path: Path | None, verifiers: tuple[Verifier, ...]) -> list[tuple[str, Saved]]:
+    """Reads and verifies the checkpoints in a file. Returns (signed text, content) for each. Raises UsageError."""
+    if path is None:
+        return []
+    try:
+        found = [(note, open_checkpoint(note, verifiers)) for note in several(_read_text(path))]
+    except NoteError as error:
+        raise errors.UsageError(f"{path}: {error}") from error
+    if not found:
+        raise errors.UsageError(f"{path} contains no checkpoint; create it with `sixfold audit checkpoints`")
+    return found
+
+
+def _read(path: Path) -> bytes:
+    """Reads a file. Raises UsageError."""
+    try:
+        return path.read_bytes()
+    except OSError as error:
+        raise errors.UsageError(f"cannot read {path}: {error.strerror}") from error
+
+
+def _read_text(path: Path) -> str:
+    try:
+        return _read(path).decode()
+    except UnicodeDecodeError as error:
+        raise errors.UsageError(f"cannot read {path}: it is not UTF-8") from error

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from sixfold_functions.kms import authorization
 from sixfold_functions.kms.authorization import Call, KmsApiError, Outcome
-from sixfold_functions.kms.operations import aliases, encrypt, grants, import_material, keys, lifecycle, replicas, sign
+from sixfold_functions.kms.operations import aliases, encrypt, grants, import_material, keys, lifecycle, sign
 
 # Custom key stores (AWS CloudHSM clusters, external key managers) are not supported.
 #
@@ -79,7 +79,7 @@ OPERATIONS: Mapping[str, Operation] = {
     "ListRetirableGrants": Operation(grants.list_retirable_grants),
     "PutKeyPolicy": Operation(keys.put_policy, changes=True),
     "ReEncrypt": Operation(encrypt.re_encrypt),
-    "ReplicateKey": Operation(replicas.replicate, changes=True),
+    "ReplicateKey": Operation(keys.replicate, changes=True),
     "RetireGrant": Operation(grants.retire_grant, changes=True),
     "RevokeGrant": Operation(grants.revoke_grant, changes=True),
     "RotateKeyOnDemand": Operation(lifecycle.rotate, changes=True),
@@ -90,7 +90,7 @@ OPERATIONS: Mapping[str, Operation] = {
     "UpdateAlias": Operation(aliases.update_alias, changes=True),
     "UpdateCustomKeyStore": Operation(unsupported),
     "UpdateKeyDescription": Operation(keys.update_description, changes=True),
-    "UpdatePrimaryRegion": Operation(replicas.update_primary, changes=True),
+    "UpdatePrimaryRegion": Operation(keys.update_primary, changes=True),
     "Verify": Operation(sign.verify),
     "VerifyMac": Operation(sign.verify_mac),
 }

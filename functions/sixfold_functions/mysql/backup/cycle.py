@@ -20,7 +20,7 @@ from sixfold.files import private_files
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseBackupChecked, DatabaseDefined
 from sixfold_functions.mysql import engine, topics
-from sixfold_functions.mysql.backup import archive, retention, snapshots
+from sixfold_functions.mysql.backup import retention, snapshots
 from sixfold_functions.mysql.backup.snapshots import Position
 from sixfold_functions.mysql.errors import DatabaseError
 from sixfold_functions.mysql.keys import Keys
@@ -131,7 +131,7 @@ class _Cycle:
                 await self._backup.delete(each.lsn)
         if end.gtid != start.gtid:
             self._progress("storing the snapshot")
-            self._check_room(sum(each.size_bytes for each in archive.entries(scratch.data)) // 2)
+            self._check_room(sum(each.size_bytes for each in snapshots.entries(scratch.data)) // 2)
             base = await snapshots.save(process, database, keys, scratch, end)
         if base is not None:
             await asyncio.to_thread(snapshots.keep, topics.folder_of(process.data_dir, database.name), base, scratch)
@@ -155,9 +155,9 @@ class _Cycle:
         why = "it has no snapshot yet"
         for snapshot in reversed(found):
             try:
-                await archive.unpack(self._backup.read(snapshot), self._keys, snapshot.label, data)
+                await snapshots.unpack(self._backup.read(snapshot), self._keys, snapshot.label, data)
                 return snapshot
-            except (archive.DamagedSnapshotError, volumes.ObjectDamagedError) as error:
+            except (snapshots.DamagedSnapshotError, volumes.ObjectDamagedError) as error:
                 why = str(error)
                 structlog.get_logger().error(
                     "a snapshot is damaged", action="mysql.backup.damaged", database=self._database.name, error=why

@@ -18,7 +18,7 @@ from sixfold.cli import base, output
 from sixfold.files import object_store
 from sixfold.process import Process
 from sixfold_functions.volume import discovery, settings
-from sixfold_functions.volume.backup import archive, keys, maintenance, object_format, restore, snapshots
+from sixfold_functions.volume.backup import archive, keys, object_format, restore, snapshots, uploader
 from sixfold_functions.volume.backup import verify as backup_verify
 from sixfold_functions.volume.backup.chain import Piece
 from sixfold_functions.volume.encryption.keyring import KeyMissingError
@@ -281,7 +281,7 @@ async def _rewrite(process: Process, kept: archive.Archive, *, quiet: bool) -> t
         progress.update(task, description="re-encrypting", total=len(stale))
         for piece in stale:
             try:
-                await asyncio.to_thread(maintenance.rewrite, kept, piece)
+                await asyncio.to_thread(uploader.rewrite, kept, piece)
                 rewritten += 1
             except (object_format.ObjectDamagedError, KeyMissingError, object_store.StoreError) as error:
                 left.append(f"{kept.volume}/{piece.name}: {error}")
@@ -301,7 +301,7 @@ def _rewrite_snapshot(kept: archive.Archive, snapshot: snapshots.Snapshot) -> in
 
 def _stale(kept: archive.Archive) -> list[Piece]:
     kept.refresh()
-    return list(maintenance.stale_pieces(kept))
+    return list(uploader.stale_pieces(kept))
 
 
 def _said(done: Rotated, *, reencrypt: bool) -> str:

@@ -22,7 +22,7 @@ from sixfold.files.lock import FileLock
 from sixfold.files.object_store import Item
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
-from sixfold_functions.volume.backup import ancestor, archive, keys, maintenance, object_format, restore, verify
+from sixfold_functions.volume.backup import archive, keys, object_format, restore, uploader, verify
 from sixfold_functions.volume.backup.chain import Batch, Quiet, Tail
 from sixfold_functions.volume.encryption import key_provider
 from sixfold_functions.volume.encryption.file_cipher import DataKey
@@ -285,9 +285,9 @@ def test_a_changed_byte_of_an_encrypted_object_is_found_even_with_its_sums_made_
 
 
 def reencrypted(kept: archive.Archive) -> int:
-    stale = list(maintenance.stale_pieces(kept))
+    stale = list(uploader.stale_pieces(kept))
     for piece in stale:
-        maintenance.rewrite(kept, piece)
+        uploader.rewrite(kept, piece)
     kept.refresh()
     return len(stale)
 
@@ -344,7 +344,7 @@ def test_what_is_damaged_stays_as_it_is() -> None:
     kept.objects[name] = damaged = kept.objects[name][:-1] + b"x"
     other = opened(kept, BOTH)
     with pytest.raises(object_format.ObjectDamagedError, match="CRC-32 does not match"):
-        maintenance.rewrite(other, next(maintenance.stale_pieces(other)))
+        uploader.rewrite(other, next(uploader.stale_pieces(other)))
     assert kept.objects[name] == damaged
 
 
@@ -354,7 +354,7 @@ def test_a_clone_reads_on_while_its_objects_are_written_anew() -> None:
     made.add(batches(9_000))
     assert len(made.head(made.chain.pieces[0]).blocks) > 2
     origin = restore.find(made, None, volume="cloned", shared=True)
-    reader = ancestor.SharedPast(opened(kept, BOTH), origin)
+    reader = restore.SharedPast(opened(kept, BOTH), origin)
     found = [next(reader.between(1, 2))]
     longer = DataKey(kms_key="arn:aws:kms:longer", blob=NEW.blob, plaintext=NEW.plaintext)
     reencrypted(opened(kept, Keyring([OLD, longer], current=longer)))
@@ -379,7 +379,7 @@ def test_the_service_writes_anew_what_is_to_be() -> None:
     kept = MemoryStore()
     made = opened(kept, Keyring([OLD], current=OLD))
     made.add(batches(30))
-    keeper = maintenance.BackupMaintenance(made)
+    keeper = uploader.BackupMaintenance(made)
     made.keyring = BOTH
     counted = []
     for _ in range(3):
@@ -396,14 +396,14 @@ def test_reencryption_continues_with_all_objects_after_an_error_of_the_store(mon
     made = opened(kept, Keyring([OLD], current=OLD))
     made.add(batches(30))
     made.add(batches(30, first_lsn=61))
-    keeper = maintenance.BackupMaintenance(made)
+    keeper = uploader.BackupMaintenance(made)
     made.keyring = BOTH
 
     def refuse(*_: object) -> None:
         raise object_store.StoreError("the store is away")
 
     with monkeypatch.context() as patch:
-        patch.setattr(maintenance, "rewrite", refuse)
+        patch.setattr(uploader, "rewrite", refuse)
         for _ in range(2):
             keeper._work(BEGAN_MS)
     keeper._work(BEGAN_MS)

@@ -1,4 +1,6 @@
-"""Reads the objects of a repository, and adds new ones with the checks and the durability of a push.
+"""Reads and compares the objects of a repository, and adds new ones with the checks and the durability of a push.
+
+All calls block, so async code runs them in a thread.
 
 New objects wait in memory, or in a quarantine folder if git makes them. `store` packs them, has `git index-pack --strict`
 check and sync the pack, and only then moves it into the repository. So nothing is left of a refused or abandoned change.
@@ -26,7 +28,8 @@ from dulwich.objects import parse_tree
 from dulwich.refs import DiskRefsContainer, Ref, SymrefLoop, check_ref_format
 
 from sixfold.files import content_store
-from sixfold_functions.git import client, subprocess_environment
+from sixfold_functions.git import client
+from sixfold_functions.git.storage import command
 from sixfold_functions.git.storage.object_reader import OID
 
 FILE, EXECUTABLE, SYMLINK, FOLDER, SUBMODULE = 0o100644, 0o100755, 0o120000, 0o40000, 0o160000
@@ -94,7 +97,7 @@ def read_ref(repository: Path, ref: str) -> str:
 def opened(repositories: client.GitRepositories, name: str) -> Iterator[ObjectDatabase]:
     """Opens the objects of a repository for one thread. Raises RepositoryNotFoundError."""
     path = repositories.path(name)
-    environment = subprocess_environment.serving(path, repositories.settings)
+    environment = command.serving_environment(path, repositories.settings)
     with contextlib.ExitStack() as cleanup:
         # With a pushed replace ref, git would return another object than the requested one.
         yield ObjectDatabase(path, {**environment, "GIT_DIR": str(path), "GIT_NO_REPLACE_OBJECTS": "1"}, cleanup)
@@ -305,3 +308,169 @@ def _pack(objects: Collection[tuple[str, bytes]]) -> bytes:
         pack.append(byte)
         pack += zlib.compress(content)
     return bytes(pack) + hashlib.sha1(pack, usedforsecurity=False).digest()
+
+
+# Changing files in a tree.
+
+KEEP = ".gitkeep"
+"""The empty file that keeps a folder, since git has no empty folders."""
+DEPTH_MAX = 200
+"""Maximum number of folders in a path that is changed."""
+
+_Folder = dict[str, "Entry | _Folder"]
+
+
+class PathConflictError(client.GitError):
+    """A file cannot be written, because another entry is in the way. `mode` is the mode of that entry."""
+
+    def __init__(self, path: str, mode: int) -> None:
+        super().__init__(f"{path} is {'a folder' if mode == FOLDER else 'not a folder'}; choose another path")
+        self.mode = mode
+
+
+class TreeEditor:
+    """A tree with changes. Only the folders on the changed paths are read."""
+
+    def __init__(self, objects: ObjectDatabase, tree: str) -> None:
+        """Starts from the git tree with the id `tree`. An empty id means a tree without files."""
+        self._objects = objects
+        self._root: _Folder = dict(objects.tree(tree))
+
+    def _folders(self, path: str) -> tuple[list[_Folder], list[str]]:
+        """Returns the existing folders on `path`, starting with the root, and the parts of `path`."""
+        folders, names = [self._root], path.split("/")
+        if len(names) > DEPTH_MAX:
+            raise client.TooLargeError(f"a path has {len(names)} parts; the limit is {DEPTH_MAX}; use a clone")
+        for name in names[:-1]:
+            inner = folders[-1].get(name)
+            if isinstance(inner, Entry) and inner.mode == FOLDER:
+                inner = folders[-1][name] = dict(self._objects.tree(inner.oid))
+            if not isinstance(inner, dict):
+                break
+            folders.append(inner)
+        return folders, names
+
+    def file(self, path: str) -> Entry | None:
+        """Returns the file, link or submodule at a path; None for a folder or nothing."""
+        folders, names = self._folders(path)
+        found = folders[-1].get(names[-1]) if len(folders) == len(names) else None
+        return found if isinstance(found, Entry) and found.mode != FOLDER else None
+
+    def put(self, path: str, entry: Entry) -> None:
+        """Adds or replaces a file. Raises PathConflictError."""
+        folders, names = self._folders(path)
+        folder, rest = folders[-1], names[len(folders) - 1 :]
+        if (found := folder.get(rest[0])) is not None:
+            mode = found.mode if isinstance(found, Entry) else FOLDER
+            if len(rest) > 1 or mode == FOLDER:
+                raise PathConflictError("/".join(names[: len(folders)]), mode)
+        for name in rest[:-1]:
+            inner: _Folder = {}
+            folder[name], folder = inner, inner
+        folder[rest[-1]] = entry
+
+    def delete(self, path: str, *, keep_folder: bool = False) -> None:
+        """Removes what is at a path. A folder that becomes empty is removed too, unless `keep_folder`."""
+        folders, names = self._folders(path)
+        if len(folders) < len(names):
+            return
+        for folder, name in reversed(list(zip(folders, names, strict=True))):
+            folder.pop(name, None)
+            if keep_folder and not folder and folder is not self._root:
+                folder[KEEP] = Entry(FILE, self._objects.add_blob(b""))
+            if folder:
+                break
+
+    def write(self) -> str:
+        """Adds the changed git trees to the object database, and returns the id of the root tree."""
+        return self._written(self._root).oid
+
+    def _written(self, item: Entry | _Folder) -> Entry:
+        if isinstance(item, Entry):
+            return item
+        return Entry(FOLDER, self._objects.add_tree({name: self._written(each) for name, each in item.items()}))
+
+
+# Comparing trees and files with git, and the commits that changed a file.
+
+EMPTY_TREE = "4b825dc642cb6eb9a060e54bf8d69288fbee4904"
+"""Git knows this tree in every repository."""
+_HUNK_HEADER = re.compile(rb"@@ -(\d+)(?:,(\d+))? \+(\d+)(?:,(\d+))? @@")
+
+
+class FileChange(NamedTuple):
+    """A file that differs between two trees. It is None on the side that lacks it."""
+
+    path: str
+    before: Entry | None
+    after: Entry | None
+
+
+class Hunk(NamedTuple):
+    """A part of a unified diff. The ranges count lines from 0."""
+
+    before: range
+    after: range
+    lines: list[bytes]
+    """Each starts with a space, `+` or `-`, and has no line end."""
+
+
+def is_binary(content: bytes) -> bool:
+    """Returns whether git treats a file as binary."""
+    return b"\0" in content[:8000]
+
+
+def changed_files(objects: ObjectDatabase, before: str, after: str) -> list[FileChange]:
+    """Returns the files that differ between two trees. An empty id is a tree without files."""
+    _, output = objects.git("diff-tree", "-r", "-z", "--no-renames", before or EMPTY_TREE, after or EMPTY_TREE)
+    fields = output.decode(errors="replace").split("\0")
+    found = []
+    for head, path in zip(fields[:-1:2], fields[1::2], strict=True):
+        mode_before, mode_after, oid_before, oid_after, _ = head.removeprefix(":").split()
+        sides = (Entry(int(mode_before, 8), oid_before), Entry(int(mode_after, 8), oid_after))
+        found.append(FileChange(path, *(side if side.mode else None for side in sides)))
+    return found
+
+
+@contextlib.contextmanager
+def as_files(*contents: bytes) -> Iterator[list[str]]:
+    """Yields the paths of temporary files with `contents`."""
+    with tempfile.TemporaryDirectory(prefix="sixfold-diff-") as folder:
+        paths = [Path(folder, str(index)) for index in range(len(contents))]
+        for path, content in zip(paths, contents, strict=True):
+            path.write_bytes(content)
+        yield [str(path) for path in paths]
+
+
+def changed_lines(objects: ObjectDatabase, before: bytes, after: bytes, *options: str) -> list[Hunk]:
+    """Returns the hunks of `git diff` with `options` for two texts."""
+    with as_files(before, after) as paths:
+        _, output = objects.git("diff", "--no-index", "--no-ext-diff", "--text", *options, "--", *paths, codes=(0, 1))
+    hunks: list[Hunk] = []
+    for line in output.split(b"\n"):
+        if header := _HUNK_HEADER.match(line):
+            hunks.append(Hunk(_range(header[1], header[2]), _range(header[3], header[4]), []))
+        elif hunks and line[:1] in (b" ", b"+", b"-"):
+            hunks[-1].lines.append(line)
+    return hunks
+
+
+def _range(first: bytes, count: bytes | None) -> range:
+    length = 1 if count is None else int(count)
+    start = int(first) - 1 if length else int(first)  # an empty range names the line before it
+    return range(start, start + length)
+
+
+def file_history(objects: ObjectDatabase, commit: str, path: str, count: int) -> dict[str, list[str]]:
+    """Returns the newest `count` commits that changed a path, starting at `commit`.
+
+    The result maps the id of each commit to the ids of its children among these commits.
+    """
+    options = ("--parents", "--date-order", f"--max-count={count}")
+    _, output = objects.git("--literal-pathspecs", "rev-list", *options, commit, "--", path)
+    rows = [line.split() for line in output.decode().splitlines()]
+    children: dict[str, list[str]] = {row[0]: [] for row in rows}
+    for child, *parents in rows:
+        for parent in parents:
+            children.get(parent, []).append(child)
+    return children
