@@ -47,7 +47,10 @@ class QuorumLostError(VolumeError):
         names = " ".join(_names(self.missing, places))
         remedy = f" Start the others: {placement.starting(volume, names)}." if self.missing else ""
         if not quorum.FOUR_OF_SIX.reads(set(membership.members) - set(self.joining), sets):
-            remedy += " Too many copies lost their logs: bring their folders back, or use sixfold volume restore."
+            remedy += (
+                " Too many copies lost their logs. Bring their folders back, or delete the volume and restore it from "
+                "its backup (sixfold volume delete, then sixfold volume restore)."
+            )
         super().__init__(
             f"volume {volume}: {what}: {found}; {need}.{remedy} "
             f"{outcome}{f' Error of the bus: {cause}' if cause else ''}"

@@ -247,6 +247,28 @@ def _damage_to_a_backup_is_named(sixfold: Sixfold, tmp_path: Path) -> None:
     assert "has no backup of volume nobody" in sixfold.bad("volume", "verify", "--volume", "nobody", code=1)
 
 
+def test_a_volume_that_lost_four_folders_is_deleted_and_comes_back_from_its_backup(tmp_path: Path) -> None:
+    sixfold, up = Sixfold(tmp_path / "data"), ("up", "--port", "0", "--without", "gateway", "--without", "deploy.agent")
+    with running(sixfold, *up, ready="Sixfold is up"):
+        sixfold.good("volume", "append", "--data", "before", "--timeout", "60")
+        eventually(lambda: [each["last_lsn"] for each in sixfold.json("volume", "backups")] == [1], "it is backed up")
+        assert "sixfold down" in sixfold.bad("volume", "delete", "default", "--yes", code=2)
+        with running(sixfold, "volume", "serve", "other", ready="volume other is running"):
+            assert "stop them first" in " ".join(sixfold.bad("volume", "delete", "other", "--yes", code=2).split())
+        assert sixfold.json("volume", "delete", "other", "--yes") == {"deleted": "other"}
+        assert "there is no volume other" in sixfold.bad("volume", "delete", "other", "--yes", code=2)
+    for copy in placement.COPIES[:4]:
+        shutil.rmtree(tmp_path / "data" / "volume" / "default" / copy)
+    assert sixfold.run("volume", "delete", "default", text="n\n").returncode == 2
+    assert "sixfold volume delete default" in " ".join(sixfold.bad("volume", "restore", "default", code=1).split())
+    sixfold.good("volume", "delete", "default", "--yes")
+    sixfold.good("volume", "restore", "default")
+    with running(sixfold, *up, ready="Sixfold is up"):
+        assert sixfold.json("volume", "append", "--data", "after", "--timeout", "60")["first_lsn"] == 2
+        eventually(lambda: sixfold.json("volume", "backups")[0]["last_lsn"] == 2, "the backup continues")
+        assert "before" in sixfold.good("volume", "read")
+
+
 def test_without_a_running_system_the_commands_say_so(tmp_path: Path) -> None:
     made = Sixfold(tmp_path / "data")
     assert "no copy responds; start it: sixfold volume start all" in made.bad("volume", "read", code=1)

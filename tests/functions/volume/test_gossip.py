@@ -347,7 +347,7 @@ async def test_four_lost_folders_stop_a_volume_until_an_operator_trusts_the_part
         for copy in lost:
             await volume.lose(copy)
         await volume.start(*lost)
-        with pytest.raises(QuorumLostError, match="bring their folders back, or use sixfold volume restore"):
+        with pytest.raises(QuorumLostError, match="Bring their folders back, or delete the volume and restore it"):
             async with volume.writer(settings=WriterSettings(takeover_timeout_s=2.0)):
                 pass
         for copy in lost:

@@ -19,7 +19,7 @@ from sixfold.bus.base import TopicPartition
 from sixfold.files import object_store
 from sixfold.process import Process
 from sixfold_events.types.volume import VolumeRestored
-from sixfold_functions.volume import disk, settings, topics
+from sixfold_functions.volume import discovery, disk, settings, topics
 from sixfold_functions.volume.backup import archive, keys, relocation, restore, timeline, verify
 from sixfold_functions.volume.encryption.settings import read
 from sixfold_functions.volume.protocol import placement
@@ -184,11 +184,11 @@ async def _checked(process: Process, kept: archive.Archive, at_ms: int | None, *
     if begun is not None and end == 1 and (begun.url, begun.source, begun.at_ms) == (kept.url, volume, wanted_ms):
         return _Request(kept.url, begun.timeline, wanted_ms)  # the same restore was interrupted
     there = [str(folder) for folder in _folders(process, volume).values() if folder.exists()]
-    if there or end:
-        found = there[0] if there else f"records in the topic {redo}"
+    if there or end or (await bus.offsets(discovery.partition(volume))).end:
+        found = there[0] if there else "records in its topics"
         raise restore.RestoreError(
             f"volume {volume} can come back under its own name only where nothing of it is left, found {found}; "
-            "use an empty data directory and a bus without its topics, or restore it under another name"
+            f"restore it under another name, or delete what is left first: sixfold volume delete {volume}"
         )
     return _Request(kept.url, kept.timeline, wanted_ms)
 

@@ -20,7 +20,7 @@ from sixfold_functions.volume import client, discovery
 from sixfold_functions.volume.cli import backups as backup_commands
 from sixfold_functions.volume.cli import keys, nodes, records, retention, snapshots, status
 from sixfold_functions.volume.cli import records as record_commands
-from sixfold_functions.volume.cli.restore import clone, restore, serve
+from sixfold_functions.volume.cli.restore import clone, delete, restore, serve
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.status import VolumeState
 
@@ -194,6 +194,7 @@ app.command()(clone)
 app.command()(backup_commands.verify)
 app.command("rotate-backup-key")(backup_commands.rotate)
 app.command()(serve)
+app.command()(delete)
 
 
 @app.command()

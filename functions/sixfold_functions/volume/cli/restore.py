@@ -1,4 +1,4 @@
-"""`sixfold volume restore`, `clone` and `serve`: creates volumes from a backup, and runs them."""
+"""`sixfold volume restore`, `clone`, `serve` and `delete`: creates volumes from a backup, runs and deletes them."""
 
 from __future__ import annotations
 
@@ -15,14 +15,18 @@ from sixfold import clock, errors
 from sixfold.bus.base import Bus, TopicPartition
 from sixfold.cli import base as base_module
 from sixfold.cli import output
-from sixfold.files import object_store
-from sixfold_functions.volume import topics
+from sixfold.files import object_store, system_file
+from sixfold_functions.volume import client, discovery, disk, topics
 from sixfold_functions.volume.backup import archive, object_format, system
 from sixfold_functions.volume.backup.restore import RestoreError
 from sixfold_functions.volume.cli import backups
 from sixfold_functions.volume.local_cluster import LocalCluster
+from sixfold_functions.volume.node_client import NodeClient
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.snapshot_client import Backup
+
+ANSWER_S = 2.0
+"""A storage node that does not reply within this time counts as stopped."""
 
 
 class Made(msgspec.Struct, frozen=True, kw_only=True):
@@ -92,6 +96,42 @@ async def _bring_back(
             return await system.restore_volume(
                 process, kept, at_ms, progress=lambda _, done, last: progress.update(task, completed=done, total=last)
             )
+
+
+def delete(
+    ctx: typer.Context,
+    volume: Annotated[str, typer.Argument(help="Name of the volume.", metavar="NAME")],
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
+    as_json: output.JsonOption = False,
+) -> None:
+    """Delete the topics of a stopped volume, and its copies in this data directory. Its backup stays.
+
+    Copies on other machines keep their folders; delete those before they start again.
+
+    Example:  sixfold volume delete yesterday --yes
+    """
+    base_module.run(_delete(ctx, volume, ask=not yes))
+    said = f"volume {volume} is deleted. To bring it back from its backup: sixfold volume restore {volume} --volume {volume}"
+    output.show({"deleted": volume}, as_json=as_json, render=lambda: said)
+
+
+async def _delete(ctx: typer.Context, volume: str, *, ask: bool) -> None:
+    specs = topics.specs(volume)
+    async with base_module.process(ctx) as process:
+        bus, data_dir = process.require_bus(), process.data_dir
+        existing = await bus.topics()
+        if not any(spec.name in existing for spec in specs) and not disk.folder_of(data_dir, volume, "").exists():
+            raise errors.UsageError(f"there is no volume {volume}; check its name, --data-dir and --bus")
+        if placement.belongs_to_system(volume) and system_file.running(data_dir):
+            raise errors.UsageError(f"the running system uses volume {volume}; stop it first: sixfold down")
+        await bus.create_topics(specs)  # an interrupted run has left only some
+        async with NodeClient(bus, registry=process.registry, clock=process.clock, volume=volume) as nodes:
+            nodes.use((await discovery.load(bus, process.registry, volume))[0].membership)
+            if running := await nodes.ask_all(timeout_s=ANSWER_S):
+                raise errors.UsageError(f"copies {', '.join(running)} of volume {volume} are running; stop them first")
+        if ask and not typer.confirm(f"Delete volume {volume} with all records that its backup lacks?", err=True):
+            raise errors.UsageError("nothing was deleted")
+        await client.delete_volume(bus, data_dir, volume)
 
 
 def _progress(*, quiet: bool) -> Progress:

@@ -59,13 +59,19 @@ def topics(volume: str) -> Topics:
     return Topics(*(f"volume.{name.replace('_', '.')}{suffix}" for name in Topics._fields))
 
 
-def starting(volume: str, copies: str = "all") -> str:
-    """Returns the command that starts the storage nodes `copies` of `volume`, as a hint for error messages.
-
-    `sixfold up` runs the default volume and those of databases, `sixfold volume serve` any other.
-    """
+def _database_of(volume: str) -> str:
     owner, _, database = volume.partition("-")
-    if owner.rstrip("0123456789") == "mysql":
+    return database if owner.rstrip("0123456789") == "mysql" else ""
+
+
+def belongs_to_system(volume: str) -> bool:
+    """Whether `sixfold up` runs `volume`: the default volume and those of databases. `volume serve` runs any other."""
+    return volume == DEFAULT_VOLUME or bool(_database_of(volume))
+
+
+def starting(volume: str, copies: str = "all") -> str:
+    """Returns the command that starts the storage nodes `copies` of `volume`, as a hint for error messages."""
+    if database := _database_of(volume):
         return f"sixfold start mysql.storage.{database}"
     return f"sixfold volume start {copies}" if volume == DEFAULT_VOLUME else f"sixfold volume serve {volume}"
 
