@@ -44,7 +44,7 @@ REVOKE_SHARE = 0.8
 
 LINGER_EACH_S = 0.02
 """Commit interval per function of a process. A commit costs the client 0.2 ms of CPU time and the broker some more;
-with this value, a process with up to fifty functions commits 50 times a second."""
+with this value, a process with up to fifty functions commits at most 50 times a second."""
 LINGER_MAX_S = 1.0
 """Longest commit interval of a process with many functions. After a crash, at most one second of work is repeated, a
 fifth of the default in Kafka's clients."""
@@ -85,8 +85,9 @@ class WorkerSettings:
     topics_s: float = 5.0
     """How often a function checks for new topics that it must read: those that match its patterns, and its retry
     topic."""
-    linger_s: float = 0.02
-    """Delay before offsets without outputs or state are committed. Limits an idle function to 50 commits per second."""
+    linger_s: float = 0.05
+    """Delay before offsets without outputs or state are committed. On Kafka, each commit interrupts the handlers about
+    twenty times, because the client's thread needs the interpreter's lock."""
     linger_records: int = 4_000
     """Commit earlier after this many records. Most handlers finish fewer during the delay."""
     slice_s: float = 0.005
@@ -126,7 +127,7 @@ class WorkerSettings:
         """Returns a copy for a process that runs this number of `functions`.
 
         The more functions there are, the longer each waits before it commits offsets without outputs. So the process as
-        a whole commits about as often as one function alone.
+        a whole commits at most 50 times a second.
         """
         return dataclasses.replace(self, linger_s=max(self.linger_s, min(LINGER_EACH_S * functions, LINGER_MAX_S)))
 
