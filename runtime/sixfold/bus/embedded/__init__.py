@@ -22,8 +22,8 @@ from sixfold.files.lock import FileLock, LockHeldError
 class Settings:
     """Settings of the embedded bus. The defaults are for production; tests use shorter intervals."""
 
-    housekeeping_s: float = 10.0
-    """Seconds between checks of retention and compaction. Kafka's log.cleaner.backoff.ms is 15 s."""
+    housekeeping_s: float = 3.0
+    """Seconds between checks of retention and compaction. A check without due work takes microseconds."""
     tombstone_ms: int = 24 * 3600 * 1000
     """How long a tombstone is kept in a compacted topic; a day, as Kafka's delete.retention.ms."""
     dirty_ratio_min: float = 0.5
