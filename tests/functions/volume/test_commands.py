@@ -255,7 +255,8 @@ def test_a_volume_that_lost_four_folders_is_deleted_and_comes_back_from_its_back
         assert "sixfold down" in sixfold.bad("volume", "delete", "default", "--yes", code=2)
         with running(sixfold, "volume", "serve", "other", ready="volume other is running"):
             assert "stop them first" in " ".join(sixfold.bad("volume", "delete", "other", "--yes", code=2).split())
-        assert sixfold.json("volume", "delete", "other", "--yes") == {"deleted": "other"}
+        assert "add --force" in " ".join(sixfold.bad("volume", "delete", "other", "--yes", code=2).split())
+        assert sixfold.json("volume", "delete", "other", "--yes", "--force") == {"deleted": "other"}
         assert "there is no volume other" in sixfold.bad("volume", "delete", "other", "--yes", code=2)
     for copy in placement.COPIES[:4]:
         shutil.rmtree(tmp_path / "data" / "volume" / "default" / copy)

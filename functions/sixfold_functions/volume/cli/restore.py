@@ -102,20 +102,22 @@ def delete(
     ctx: typer.Context,
     volume: Annotated[str, typer.Argument(help="Name of the volume.", metavar="NAME")],
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Delete it although no backup has its records.")] = False,
     as_json: output.JsonOption = False,
 ) -> None:
     """Delete the topics of a stopped volume, and its copies in this data directory. Its backup stays.
 
     Copies on other machines keep their folders; delete those before they start again.
 
-    Example:  sixfold volume delete yesterday --yes
+    Example:  sixfold volume delete yesterday --force
     """
-    base_module.run(_delete(ctx, volume, ask=not yes))
-    said = f"volume {volume} is deleted. To bring it back from its backup: sixfold volume restore {volume} --volume {volume}"
+    base_module.run(_delete(ctx, volume, ask=not yes, force=force))
+    hint = "" if force else f" To bring it back from its backup: sixfold volume restore {volume} --volume {volume}"
+    said = f"volume {volume} is deleted.{hint}"
     output.show({"deleted": volume}, as_json=as_json, render=lambda: said)
 
 
-async def _delete(ctx: typer.Context, volume: str, *, ask: bool) -> None:
+async def _delete(ctx: typer.Context, volume: str, *, ask: bool, force: bool) -> None:
     specs = topics.specs(volume)
     async with base_module.process(ctx) as process:
         bus, data_dir = process.require_bus(), process.data_dir
@@ -129,6 +131,11 @@ async def _delete(ctx: typer.Context, volume: str, *, ask: bool) -> None:
             nodes.use((await discovery.load(bus, process.registry, volume))[0].membership)
             if running := await nodes.ask_all(timeout_s=ANSWER_S):
                 raise errors.UsageError(f"copies {', '.join(running)} of volume {volume} are running; stop them first")
+        if not force:
+            kept = archive.Archive(object_store.open_store(backups.url(ctx, None)), volume)
+            await asyncio.to_thread(kept.refresh)
+            if not kept.chain.last_lsn:
+                raise errors.UsageError(f"{kept.url} has no records of volume {volume}; to lose them all, add --force")
         if ask and not typer.confirm(f"Delete volume {volume} with all records that its backup lacks?", err=True):
             raise errors.UsageError("nothing was deleted")
         await client.delete_volume(bus, data_dir, volume)
