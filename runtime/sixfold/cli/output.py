@@ -120,6 +120,11 @@ errors = _Console(stderr=True, emoji=False)
 JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON for machines instead of a table.")]
 
 
+def errors_redirected() -> None:
+    """Call this after standard error was redirected to a file. Rich decides about colours only when it is set up."""
+    Console.__init__(errors, stderr=True, emoji=False)
+
+
 def leave_quietly() -> NoReturn:
     """Exits without a message, with the exit code for SIGPIPE.
 
@@ -310,7 +315,7 @@ class Tables:
         self._printed = False
 
     def add(self, row: Any) -> None:
-        """Adds a row. Prints a table when it is full."""
+        """Adds a row. When `ROWS_MAX` rows are collected, prints them as one table."""
         self._held.append(row)
         if len(self._held) == ROWS_MAX:
             self._print()

@@ -106,9 +106,9 @@ def broken(paths: Iterable[Path]) -> str:
 
 
 async def run_reloading(command: Sequence[str], roots: Sequence[Path]) -> int:
-    """Runs `command` until SIGTERM or SIGINT, and restarts it after each change. Returns its last exit code.
+    """Runs `command` until SIGTERM or SIGINT, and restarts it when a file under `roots` changes.
 
-    Raises UsageError if watchfiles is not installed.
+    Returns its last exit code. Raises UsageError if watchfiles is not installed.
     """
     if importlib.util.find_spec("watchfiles") is None:
         raise UsageError("--reload needs the library watchfiles: pip install 'sixfold[reload]'")
@@ -334,6 +334,7 @@ def run_planned(words: Sequence[str]) -> None:
     Has the same effect as `run`, but does not use typer. Parsing with typer would cost each forked process 4 MB of
     memory that it otherwise shares.
     """
+    output.errors_redirected()
     command = plan.read_command(words)
     bus_url = command.bus_url or base.BUS_URL
     chosen = base.Settings(command.data_dir, bus_url, command.apps, command.only)

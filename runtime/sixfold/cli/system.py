@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import os
 import signal
-import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -259,13 +259,10 @@ def up(
         settings = plan.outside_home(settings, capability.discover())
     server = None
     if not dry_run:
-        # With --detach, the system's own process compares the topics, for which it imports all functions.
-        declared = (
-            None if detach and formats.is_current(settings.data_dir) else capability.installed(only=settings.only)
-        )
-        formats.require_readable(settings.data_dir, settings.bus_url, declared)
-    if not dry_run and not detach:
+        formats.require_readable(settings.data_dir, settings.bus_url, capability.installed(only=settings.only))
         settings.data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
+        if detach:
+            _detach(settings, as_json=as_json)
         zones.prepare()
         server = supervisor.fork_server(settings)  # before a user's apps are imported
     known = base.catalog(dataclasses.replace(chosen, only=settings.only))
@@ -273,13 +270,15 @@ def up(
         specs = plan.plan(known.capabilities, settings, own_functions=plan.apart(known.user_functions))
         output.show(specs, as_json=as_json, render=lambda: _planned(specs))
         return
-    for each in known.capabilities:
+    if not detach:
+        _warn_unprotected(settings)
+    base.run(_up(settings, known, server, as_json=as_json or detach))
+
+
+def _warn_unprotected(settings: plan.Settings) -> None:
+    for each in capability.installed(only=settings.only).capabilities:
         if each.unprotected and (told := capability.resolve(each.unprotected)()):
             output.errors.print(f"[yellow]Not protected[/yellow]: {escape(told)}", soft_wrap=True, highlight=False)
-    if detach:
-        _detach(settings, as_json=as_json)
-    else:
-        base.run(_up(settings, known, server, as_json=as_json))
 
 
 async def _up(
@@ -346,35 +345,39 @@ def _absolute(app: str) -> str:
 
 
 def _detach(settings: plan.Settings, *, as_json: bool) -> None:
-    """Starts `sixfold up` in its own session and waits until the system is running."""
-    words = [sys.executable, "-P", "-m", "sixfold", "--data-dir", str(settings.data_dir), "--bus", settings.bus_url]
-    words += [word for app in settings.apps for word in ("--app", app)]
-    words += ["up", "--json", "--host", settings.host, "--port", str(settings.port)]
-    words += ["--gateways", str(settings.gateways)]
-    words += [word for name in settings.without for word in ("--without", name)]
-    words += ["--only", ",".join(settings.only)] if settings.only else []
-    folder = settings.data_dir / logs.FOLDER
-    for each in (settings.data_dir, folder):  # `parents` would ignore the mode
-        each.mkdir(parents=True, exist_ok=True, mode=0o700)
-    said = folder / "up.log"
-    descriptor = os.open(said, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-    try:
-        os.write(descriptor, _HEAD)  # if the disk is full, the system's output could not be written either
-        child = subprocess.Popen(  # it must outlive this process
-            words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=descriptor, start_new_session=True
-        )
-    finally:
-        os.close(descriptor)
-    assert child.stdout is not None
-    with output.errors.status("starting the system"):
-        line = child.stdout.readline()
+    """Forks, and returns only in the new process, which has its own session and must print the system's status as JSON.
+
+    The old process waits for that line, shows it, and exits. If the new one ends first, it shows that one's error.
+    """
+    log = settings.data_dir / logs.FOLDER / "up.log"
+    log.parent.mkdir(exist_ok=True, mode=0o700)
+    errors = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+    os.write(errors, _HEAD)  # if the disk is full, the system's output could not be written either
+    reading, writing = os.pipe()
+    if not (child := os.fork()):
+        os.setsid()
+        os.dup2(writing, 1)
+        os.dup2(errors, 2)
+        os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+        # Whoever started this command may wait until its pipes are closed.
+        for descriptor in map(int, os.listdir("/dev/fd")):
+            if descriptor > sys.stderr.fileno():
+                with contextlib.suppress(OSError):  # that of the listing itself
+                    os.close(descriptor)
+        output.errors_redirected()
+        return
+    os.close(writing)
+    os.close(errors)
+    _warn_unprotected(settings)
+    with os.fdopen(reading, "rb") as pipe, output.errors.status("starting the system"):
+        line = pipe.readline()
     if not line:
-        code = child.wait()
-        text = said.read_text().removeprefix(_HEAD.decode()).strip()
+        code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+        text = log.read_text().removeprefix(_HEAD.decode()).strip()
         output.errors.print(text or f"the system ended with exit code {code}", markup=False, highlight=False)
-        raise typer.Exit(code or 1)
-    child.returncode = 0  # prevents a warning: the process continues
+        raise typer.Exit(code if code > 0 else 1)
     status = msgspec.json.decode(line, type=SystemStatus)
     output.show(status, as_json=as_json, render=lambda: table_of(status))
     if not as_json:
         summarise(status, settings)
+    raise typer.Exit

@@ -6,10 +6,12 @@ import collections
 import contextlib
 import json
 import os
+import pty
 import re
 import signal
 import socket
 import stat
+import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -145,14 +147,34 @@ def test_up_reports_a_used_port_and_a_missing_sandbox(sixfold: Sixfold, bubblewr
         taken.listen()
         port = str(taken.getsockname()[1])
         for words in ([], ["--detach"]):
-            done = sixfold.spawn("up", "--port", port, *words)
+            done = sixfold.spawn("up", "--only", "deploy", "--port", port, *words)
             assert done.returncode == 1
             assert f"port {port} on 127.0.0.1 is in use" in done.stderr
             assert "--port" in done.stderr
-            assert "Not protected: deployment hooks have no sandbox" in done.stderr or words
-            assert "bubblewrap cannot work here (no user namespaces)" in done.stderr or words
+            assert "Not protected: deployment hooks have no sandbox" in done.stderr
+            assert "bubblewrap cannot work here (no user namespaces)" in done.stderr
     assert not (sixfold.data_dir / "system.json").exists()
     assert stat.S_IMODE(sixfold.data_dir.stat().st_mode) == 0o700, "it is private before anything is in it"
+
+
+def test_a_detached_system_keeps_no_pipe_and_no_colour_of_its_caller(sixfold: Sixfold) -> None:
+    """A tool such as make waits until all have closed its pipes."""
+    (reading, writing), (terminal, theirs) = os.pipe(), pty.openpty()
+    command = [*sixfold.command, "up", "--detach", "--only", "iam", "--port", "0"]
+    options: dict[str, Any] = {"env": {**sixfold.environment, "TERM": "xterm"}, "stderr": theirs, "timeout": 100}
+    try:
+        with (sixfold.data_dir.parent / "output").open("w") as output:
+            subprocess.run(command, pass_fds=[writing], stdout=output, check=True, **options)
+        os.close(writing)
+        os.set_blocking(reading, False)
+        assert os.read(reading, 1) == b""
+        assert subprocess.run(command, check=False, **options).returncode == 1
+        said = (sixfold.data_dir / "logs" / "up.log").read_text()
+        assert "error: Sixfold is already running" in said
+    finally:
+        sixfold.run("down")
+        for descriptor in (reading, terminal, theirs):
+            os.close(descriptor)
 
 
 def test_dry_run_shows_the_processes_and_starts_none(sixfold: Sixfold) -> None:
