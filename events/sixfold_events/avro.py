@@ -447,7 +447,10 @@ def by_id(identifier: int) -> SchemaIdPrefix:
 
 
 def by_guid(guid: uuid.UUID) -> SchemaIdPrefix:
-    """Returns the header that identifies a schema by its GUID. The value then has no prefix."""
+    """Returns the record header that names a schema by its GUID.
+
+    With this header, the record's value does not start with a schema id.
+    """
     return SchemaIdPrefix(b"", ((HEADER, bytes([GUID_MAGIC]) + guid.bytes),))
 
 

@@ -74,8 +74,9 @@ class Structured(msgspec.Struct, kw_only=True, omit_defaults=True):
 def encode(event: Event | Tombstone, attributes: Attributes, frame: SchemaIdPrefix | None = None) -> Message:
     """Encodes `event` with `attributes` as a record.
 
-    `frame` contains the schema id from a registry server. None writes the schema's fingerprint in Avro, and no schema id
-    in other formats. Raises EventDataError for a field whose value has another type than declared.
+    `frame` contains the schema id from a registry server. Without `frame`, an Avro record gets the schema's fingerprint
+    instead, and other formats get no schema id. Raises EventDataError if a field's value does not have its declared
+    type.
     """
     declaration = event.__event__
     headers = headers_of(attributes, declaration.format)

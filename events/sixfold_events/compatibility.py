@@ -205,7 +205,7 @@ def _within(place: str, found: list[Reason]) -> list[Reason]:
 
 
 def kind_of(schema: Any) -> str:
-    """The kind of a type: `record`, `long`, …"""
+    """Returns the kind of an Avro type, such as `record` or `long`."""
     return str(schema["type"]) if isinstance(schema, dict) else str(schema)
 
 

@@ -93,9 +93,9 @@ def _unfit(message: str) -> EventDataError:
 
 
 def _unknown(raw: Any, known: Any, place: str) -> tuple[str, list[str]] | None:
-    """Finds a field of the JSON `raw` that `known`, the decoded event, does not have.
+    """Finds an unknown field: one that is in the JSON input `raw`, but not in the decoded event `known`.
 
-    Returns (path of that field, valid names at its place), or None.
+    Returns the field's path and the valid field names at that level; None if all fields are known.
     """
     if isinstance(raw, dict) and isinstance(known, dict):
         for name, value in raw.items():

@@ -133,7 +133,7 @@ def _definitions(schema: Any) -> Iterator[Any]:
 
 
 def _records(schema: Any) -> Iterator[Any]:
-    """All records that are defined in `schema`."""
+    """Yields all Avro record types that are defined in `schema`."""
     return (each for each in _definitions(schema) if each["type"] == "record")
 
 
@@ -173,7 +173,11 @@ def _joined(place: str, name: str) -> str:
 
 
 def _value(writer: Any, kind: Any, reader: Any, place: str) -> Any:
-    """Returns the writer's Avro type of a simple field, with a logical type that gives the value the reader expects."""
+    """Adapts the Avro type of a simple field in the writer's schema to the reader's schema.
+
+    Returns `writer` with its logical type kept, changed or removed, so that decoding gives the value that `reader`
+    expects.
+    """
     logical = writer.get("logicalType") if isinstance(writer, dict) else None
     plain = {name: value for name, value in writer.items() if name != "logicalType"} if logical else writer
     wanted = reader.get("logicalType") if isinstance(reader, dict) else None

@@ -29,7 +29,7 @@ class ProtobufCodec:
     """Encodes and decodes the messages of one event class. Get it with `codec`, which creates it once per class."""
 
     def __init__(self, cls: type[Event]) -> None:
-        """Raises EventDefinitionError if the message lacks a field of the class."""
+        """Creates the codec for `cls`. Raises EventDefinitionError if its Protobuf message lacks one of its fields."""
         from google.protobuf.message import DecodeError
         from msgspec import inspect
 

@@ -123,11 +123,14 @@ class TypeRegistry:
         return None if source is None else self._schemas[source]
 
     def use_frame(self, cls: type[Event], frame: avro.SchemaIdPrefix) -> None:
-        """Sets the schema id that is written with events of `cls`. `frame` has the id from a registry server."""
+        """Sets the schema id that is written with events of `cls`. `frame` holds the id that a schema registry gave."""
         self._frames[cls] = frame
 
     def frame_of(self, cls: type[Event]) -> avro.SchemaIdPrefix | None:
-        """The schema id set by `use_frame`; None if the schema's fingerprint is written instead."""
+        """Returns the registry's schema id that is written with events of `cls`.
+
+        Returns None if `use_frame` has not set one. The schema's fingerprint is then written instead.
+        """
         return self._frames.get(cls)
 
     def class_of(self, event_type: str) -> type[Event] | None:

@@ -48,7 +48,7 @@ class Documents:
             self._entries[kind][key] = document
 
     def index(self, kind: str, key: str, before: Document | None, after: Document | None) -> None:
-        """Is called before an entry changes, so that a subclass can update its own lookups."""
+        """A hook that runs before a document changes. A subclass overrides it to update its own indexes."""
 
     def all(self, kind: str) -> Mapping[str, Document]:
         """Returns the documents of a kind, by key."""
@@ -114,7 +114,7 @@ class Store(Generic[D]):
 
 
 class _Open(Generic[D]):
-    """A catalog that one process keeps up to date."""
+    """One process's copy of a catalog: the documents, the topic reader that keeps them current, and the lock."""
 
     def __init__(self, documents: D, view: TopicView, lock: FileLock) -> None:
         self.documents = documents

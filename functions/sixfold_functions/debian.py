@@ -55,7 +55,7 @@ class Programs:
 
 
 def fetch(name: str, packages: Sequence[str]) -> Programs:
-    """Returns the programs of `packages`. Fetches them unless the cache has them. Raises PackageError."""
+    """Downloads and unpacks Debian `packages` unless they are cached. Returns their programs. Raises PackageError."""
     for tool in ("apt-get", "dpkg"):
         if shutil.which(tool) is None:
             raise PackageError(f"{name} comes from Debian's packages, and this machine has no {tool}")

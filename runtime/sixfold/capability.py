@@ -293,10 +293,10 @@ class Catalog:
 
     @functools.cached_property
     def events_only(self) -> Catalog:
-        """A copy of this catalogue without the functions of capabilities, which is much faster to import.
+        """A copy of this catalogue that has the events of Sixfold's services but not their functions.
 
-        It is sufficient to read and publish events, and for services that run no function. A capability that does not
-        list its event modules keeps its functions, because its events are known only from them.
+        It is much faster to import. It is sufficient to read and publish events, and for services that run no function.
+        A service that does not list its event modules keeps its functions, because its events are known only from them.
         """
         return Catalog(
             (dataclasses.replace(each, functions=()) if each.events else each for each in self.capabilities),

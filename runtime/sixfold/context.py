@@ -251,8 +251,10 @@ class Context:
                 self.timers[name] = (entry[0], await encrypt(entry[1]))
 
     def outputs(self) -> list[NewRecord]:
-        """The emitted events and the reply as records. Their ids are derived from the handled event, so a retry
-        gives the same ids."""
+        """Returns the emitted events and the reply, encoded as records.
+
+        Their ids are derived from the handled event, so a retry gives the same ids.
+        """
         if not self._emitted and self._answer is None:
             return []
         now_ms = clocks.now_ms(self.clock)
@@ -414,7 +416,7 @@ class BatchContext(Sequence[Context]):
 
     @property
     def used(self) -> bool:
-        """Whether the handler used a record's context or called `fail`."""
+        """Whether the handler asked for the context of a single record, or marked a record as failed."""
         return bool(self._contexts or self.failures)
 
     def made(self, index: int) -> tuple[list[NewRecord], State]:
@@ -444,9 +446,9 @@ class _BatchItem(Context):
 
 
 class _SharedTable(Table):
-    """A table whose pending writes are visible to later records of the batch.
+    """A table as one record of a batch sees it. It also shows the uncommitted writes of the batch's earlier records.
 
-    `writes` returns only the writes of one record.
+    The method `writes` returns only the writes of this one record.
     """
 
     def __init__(self, name: str, partition: int, reader: TableReader, shared: dict[str, bytes | None]) -> None:

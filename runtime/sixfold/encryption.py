@@ -93,8 +93,8 @@ class FieldEncryptor:
     async def decrypt(self, event: E, *, keep: bool = False) -> E:
         """Returns `event` with its fields decrypted.
 
-        With `keep`, a field whose key this process may not use stays an `EncryptedValue`. Otherwise, raises
-        FieldUnreadableError. A tampered field raises it in any case. Also raises KeyServiceUnavailableError.
+        If this process may not use a field's key, it raises FieldUnreadableError; with `keep`, the field stays an
+        `EncryptedValue` instead. A tampered field always raises that error. Also raises KeyServiceUnavailableError.
         """
         changes: dict[str, Any] = {}
         for name, field in encrypted_of(type(event)).items():
@@ -145,7 +145,10 @@ class RedactingEncryptor(FieldEncryptor):
 
 
 class NoKeys:
-    """`FieldKeys` for a process without keys. Both methods raise KeyServiceUnavailableError."""
+    """A placeholder for a process that has no keys for encrypted fields.
+
+    Encryption and decryption both raise KeyServiceUnavailableError.
+    """
 
     async def encrypting(self, key_id: str, context: Mapping[str, str], size_bytes: int) -> tuple[bytes, bytes]:
         raise KeyServiceUnavailableError("this process has no keys for encrypted fields")

@@ -264,7 +264,7 @@ class Function(Generic[P, R]):
     def has_keyed_state(self) -> bool:
         """Whether the function stores state that later events find by their key.
 
-        False for functions that only have named timers, because these are not declared.
+        Named timers do not count, because a function does not declare them.
         """
         return bool(self.tables) or self.delivery == "effectively-once"
 

@@ -42,7 +42,7 @@ class Envelope:
         *,
         encode: Callable[..., bytes] | None = None,
     ) -> None:
-        """`encode` replaces the Avro encoder of `cls`."""
+        """Prepares to encode events of type `cls` as records for `topic`. `encode` replaces their Avro encoder."""
         self._encode = encode or avro.codec(cls).encode
         self._topic = topic
         self._clock = clock

@@ -188,9 +188,9 @@ def _unix(stamp: str) -> int:
 
 
 def check(signed: Signed, request: Request, body_sha256: str, secret: str, now_s: float) -> None:
-    """Verifies a request completely.
+    """Verifies the AWS Signature Version 4 of a request, including its age.
 
-    Raises SignatureError if it was not signed with `secret`, or if the signature is too old.
+    Raises SignatureError if the request was not signed with `secret`, or if the signature is too old.
     """
     verify(signed, request, examine(signed, request, now_s), body_sha256, secret)
 

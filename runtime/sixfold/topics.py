@@ -63,7 +63,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def conflicts(self) -> tuple[Step, ...]:
-        """Differences that the plan cannot resolve."""
+        """The steps for topics whose current settings differ from the declared ones and cannot be changed to match."""
         return tuple(step for step in self.steps if step.action == "conflict")
 
     @property
@@ -109,9 +109,10 @@ def declared_settings(settings: Mapping[str, TopicSpec], existing: Mapping[str, 
 
 
 def _derived(spec: TopicSpec, there: TopicSpec | None) -> TopicSpec:
-    """Returns the settings for a retry or dead-letter topic: `spec` if it is new, else its current settings `there`.
+    """Returns the settings for a retry or dead-letter topic. `there` has its current settings, if it exists.
 
-    If the name has a suffix such as `.retry` or `.dlq`, the maximum record size is raised to that of `spec`.
+    A new topic gets `spec`. An existing topic keeps its settings, but if its name has a suffix such as `.retry` or
+    `.dlq`, its maximum record size is raised to that of `spec`.
     """
     if there is None or not spec.name.endswith(DERIVED):
         return there or spec  # the topic in `on_failure` may belong to others
@@ -210,7 +211,7 @@ def _steps(
 
 
 def _stopped(readers: Sequence[AnyFunction]) -> str:
-    """Returns a warning that more partitions stop the stateful functions `readers`; empty if there are none."""
+    """Returns a warning that adding partitions stops the stateful functions `readers`; empty if there are none."""
     names = [f"{each.name} ({', '.join(each.tables) or 'ids of handled events'})" for each in readers]
     return (
         f"keys move to other partitions, which stops functions with state by key: {', '.join(names)}" if names else ""
@@ -232,7 +233,7 @@ def _plain(value: Any) -> Any:
 
 
 async def apply(bus: Bus, steps: Sequence[Step]) -> None:
-    """Executes `steps` in order and skips conflicts. Idempotent."""
+    """Creates and changes topics as `steps` say. Skips the steps that report a conflict. Idempotent."""
     new = [step.spec for step in steps if step.action == "create"]
     if new:
         await bus.create_topics(new)

@@ -72,7 +72,7 @@ class Removal(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class BusPage(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """A change in a backup: one page of changes to the bus's topics, records, committed offsets and table rows."""
+    """A backup entry with one page of the bus's export: changed topics, records, committed offsets and table rows."""
 
     page: changes.Page
 
@@ -182,7 +182,7 @@ class Archive:
         )
 
     def add_pack(self, generation: str, content: list[Change]) -> str:
-        """Stores changes, and returns the name of their object."""
+        """Stores the changes `content` as one encrypted object in the backup. Returns the object's name."""
         name = f"packs/{generation}/{self.entropy(16).hex()}"
         self.store.replace(name, self._encrypt(name, content))
         return name
@@ -202,18 +202,18 @@ class Archive:
         self.store.replace(f"roots/{root_name(content)}", content)
 
     def delete_other_roots(self, content: bytes) -> None:
-        """Deletes all root key files except this one."""
+        """Deletes all root key files from the backup, except the one whose content is `content`."""
         for item in self.store.names("roots"):
             if item.name != f"roots/{root_name(content)}":
                 self.store.delete(item.name)
 
     def point(self, sequence: int) -> Stored:
-        """Reads one point."""
+        """Reads the restore point with this sequence number."""
         point, data = self._read(_point_name(sequence), Point)
         return Stored(point, hashlib.sha256(data).digest())
 
     def point_at(self, newest: Point, at_ms: int) -> Point:
-        """Returns the last point at or before `at_ms`. Raises BackupError if there is none."""
+        """Returns the backup's last restore point at or before `at_ms`. Raises BackupError if there is none."""
         sequences = range(newest.first, newest.sequence + 1)
         count = bisect.bisect_right(sequences, at_ms, key=self._time_ms)
         if not count:
@@ -222,14 +222,14 @@ class Archive:
         return self.point(sequences[count - 1]).point
 
     def _time_ms(self, sequence: int) -> int:
-        """Returns a point's time for a binary search. A damaged point gets the time of the next one."""
+        """Returns the time of restore point `sequence` for a binary search; if it is damaged, that of the next."""
         try:
             return self.point(sequence).point.at_ms
         except DamagedError:
             return self.point(sequence + 1).point.at_ms
 
     def points(self, first: int, last: int) -> Iterator[Point]:
-        """Reads the points from `first` to `last`, and checks that each follows the one before."""
+        """Reads the restore points from `first` to `last`, and checks that each has the digest of the previous one."""
         digest = None
         for stored in self._ahead(range(first, last + 1)):
             if digest not in (None, stored.point.previous):
@@ -248,7 +248,7 @@ class Archive:
                 yield waiting.popleft().result()
 
     def changes(self, point: Point) -> Iterator[Change]:
-        """Reads the changes of one point, in order."""
+        """Yields the changes that are stored in the restore point `point`, in order."""
         for name in point.packs:
             yield from self._read(name, list[Change])[0]
         yield from point.changes

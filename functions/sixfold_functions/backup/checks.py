@@ -18,7 +18,7 @@ _HEAD_BYTES = 16
 
 
 def versions(data_dir: Path) -> Iterator[tuple[str, int]]:
-    """Yields the format of the newest restore point. Raises BackupError or StoreError."""
+    """Yields (description, format version) of the backup's newest restore point. Raises BackupError or StoreError."""
     if (chosen := settings.read(data_dir)) is not None:
         store = archive.system_store(chosen.url)
         if sequence := archive.newest_sequence(store):

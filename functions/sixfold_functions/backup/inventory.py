@@ -47,7 +47,7 @@ def is_immutable(path: str) -> bool:
 
 
 def changes_by_renames_only(folder: str) -> bool:
-    """Whether the folder's own modification time shows every change of its files."""
+    """Whether files in `folder` change only by renames, so that each change updates the folder's modification time."""
     return _RENAMES_ONLY.fullmatch(folder) is not None
 
 

@@ -1,8 +1,9 @@
-"""The local record of what this system has put into its backup, `backup/journal` in the data folder.
+"""The file `backup/journal` in the data folder: a local list of what this system has put into its backup.
 
-An entry is synced before its restore point is stored. So the newest point in the store is always in the journal, unless
-another system wrote it. The entries up to that one say which files and records the backup has, so a restarted service
-continues without reading or uploading them again. All functions block and raise OSError or PrivateFileError.
+Each restore point has an entry, which is synced to disk before the point is uploaded. So the journal always has the
+backup's newest restore point, unless another system wrote that point. The entries up to that point say which files and
+records the backup has. A restarted backup service therefore does not read or upload them again. All functions block and
+raise OSError or PrivateFileError.
 """
 
 from __future__ import annotations
@@ -73,7 +74,10 @@ def replace(data_dir: Path, base: Entry | None) -> None:
 
 
 def resume(data_dir: Path, digest: bytes) -> Cursor | None:
-    """Returns what the backup has at the point with `digest`, and drops later entries. None if the point is unknown."""
+    """Returns what the backup contains at the restore point with `digest`; None if the journal lacks that point.
+
+    Deletes the journal's entries after that point.
+    """
     path, cursor = _path(data_dir), Cursor({}, {})
     for entry, end in _entries(path.read_bytes() if path.exists() else b""):
         if entry.is_base:

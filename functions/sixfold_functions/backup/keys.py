@@ -1,7 +1,8 @@
 """Adds the newest KMS keys to a restore, even if it restores an earlier time. Does no I/O.
 
-The backup has only one root key file. The restored system will replace the domain keys in that file, which encrypt all
-KMS keys. A KMS key that the restored system did not know would then be unreadable, in all later restores too.
+This is necessary because the backup has only one root key file. Its domain keys encrypt all KMS keys, and the restored
+system will replace them. A KMS key that is missing in the restored system would then become unreadable, also for every
+later restore.
 """
 
 from __future__ import annotations
@@ -30,18 +31,24 @@ class LaterKeys:
         self._topic: changes.Topic | None = None
 
     def find_topic(self, earlier: Iterable[Change]) -> None:
-        """Finds the topic of KMS key changes in `earlier`, the preceding changes since the last full copy."""
+        """Finds and remembers the topic that holds the changes to KMS keys.
+
+        It searches `earlier`: what was backed up between the last full copy and the restored time.
+        """
         found = (_named(TOPIC, change.page) for change in earlier if isinstance(change, BusPage))
         self._topic = next(filter(None, found), None)
 
     def read(self, later: Iterable[Change]) -> None:
-        """Collects the records of KMS key changes from `later`. After an error, those already read are kept."""
+        """Collects the changes of KMS keys from `later`, the backup's changes after the restored time.
+
+        If reading fails, the key changes that were already collected are kept.
+        """
         for page in (change.page for change in later if isinstance(change, BusPage)):
             self._topic = _named(TOPIC, page) or self._topic
             self.batches += [each for each in page.batches if self._topic and each.topic_id == self._topic.id]
 
     def added_to(self, restored: Iterable[Change]) -> Iterator[Change]:
-        """Yields the changes of the restore, and then the later keys."""
+        """Yields the changes in `restored`, then the KMS key changes that were backed up after the restored time."""
         if self._topic is None or not self.batches:
             yield from restored
             return

@@ -16,7 +16,7 @@ METRICS = (AGE,)
 
 
 def routes(gateway: Gateway) -> list[Route]:
-    """Adds the metric to the gateway. Returns an empty list, because there are no HTTP routes."""
+    """Adds the metric for the backup's age to the gateway. Returns an empty list, because it adds no HTTP route."""
     gateway.sources.append(Source(METRICS, functools.partial(samples, gateway.process)))
     return []
 

@@ -1,4 +1,4 @@
-"""Collects the changes of one generation of a backup: those of the bus, then those of the files.
+"""Collects the changes for a backup's next restore point: first those of the bus, then those of the files.
 
 An event is published after the commit or artifact that it names is durable. So if the bus is read first, no event of a
 restore point refers to something that the point lacks. In the same way, the root key is read after the keys that it
@@ -34,7 +34,7 @@ class DivergedError(BackupError):
 
 
 class Cut(NamedTuple):
-    """The state of the system when its changes were collected. `archive.Point` describes the fields."""
+    """The times, keys and volume LSNs at which a backup collected changes. `archive.Point` describes the fields."""
 
     at_ms: int
     cut_ms: int
@@ -44,7 +44,7 @@ class Cut(NamedTuple):
 
 
 class Collected(NamedTuple):
-    """The changes for one restore point, and what the journal needs to know of them."""
+    """The changes that were collected for one restore point, with the data for its entry in the local journal."""
 
     packs: list[str]
     changes: list[Change]
@@ -95,7 +95,7 @@ class Recorder:
         return taken
 
     async def collect(self) -> Cut:
-        """Collects everything that changed until now. Raises SixfoldError and OSError."""
+        """Collects all changes of the bus and the files for the next restore point. Raises SixfoldError and OSError."""
         clock = self._process.clock
         at_ms = clocks.now_ms(clock) // 1000 * 1000
         await asyncio.to_thread(self._scanner.read_published)
@@ -108,7 +108,7 @@ class Recorder:
         return Cut(at_ms, cut_ms, root_file, domain_keys, lsns)
 
     async def _read_page(self) -> bool:
-        """Reads one page of the bus's changes. Returns whether it reached the end."""
+        """Reads the next page of changes from the bus into the backup. Returns whether no more changes are left."""
         page = await self._exporter.read(self._positions)
         if page.diverged:
             raise DivergedError("the bus has lost records that the backup has; starting a full backup")
@@ -146,7 +146,7 @@ class Recorder:
 
 
 def _without_repeats(page: changes.Page, last: changes.Page) -> changes.Page:
-    """Removes the topics and commits that the previous page already had."""
+    """Returns `page` without the topics and committed offsets that the previous page, `last`, already had."""
     topics, commits = set(last.topics), set(last.commits)
     return msgspec.structs.replace(
         page,

@@ -42,7 +42,7 @@ Progress = Callable[[str], None]
 
 
 class Backup(NamedTuple):
-    """An open backup."""
+    """A backup that was opened for a restore: its archive, its newest readable restore point, and its root key."""
 
     url: str
     archive: Archive
@@ -56,7 +56,7 @@ class Backup(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """What a restore brings back."""
+    """The plan of a restore: the restore point, the volumes that are left out, and warnings."""
 
     point: Point
     later_volumes: list[str]
@@ -75,7 +75,7 @@ class Restored(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Verified(msgspec.Struct, frozen=True, kw_only=True):
-    """Result of a verification."""
+    """The result of checking a system's backup: the times that can be restored, and the problems found."""
 
     url: str
     points: int
@@ -88,7 +88,10 @@ class Verified(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def open_backup(url: str, secret_of: Callable[[Seal], UnsealSecret]) -> Backup:
-    """Opens the root key in the store, and reads the newest point. Blocks. Raises SixfoldError."""
+    """Opens the backup at `url`: decrypts its root key, and reads its newest restore point.
+
+    This call blocks. Raises SixfoldError.
+    """
     store = archive.system_store(url)
     sequence = archive.newest_sequence(store)
     if not sequence:
@@ -129,7 +132,10 @@ def _newest_readable(kept: Archive, sequence: int) -> tuple[Point, str]:
 
 
 def choose(backup: Backup, at_ms: int | None) -> Plan:
-    """Plans a restore to `at_ms`; by default to the last point that the backups of all volumes cover. Blocks."""
+    """Plans a restore to the time `at_ms`. The call blocks.
+
+    The default is the last restore point that the backups of all volumes cover.
+    """
     newest = backup.newest
     if at_ms is not None and at_ms // 1000 * 1000 > newest.at_ms + archive.IDLE_MS:
         raise BackupError(
@@ -174,7 +180,10 @@ def _changes(backup: Backup, point: Point, progress: Progress, first: int = 0) -
 
 
 def _changes_to_restore(backup: Backup, plan: Plan, progress: Progress) -> Iterator[Change]:
-    """Returns the changes that restore the planned point, but with the newest keys. Adds warnings to `plan`."""
+    """Returns the file and topic changes that restore the system to the point in `plan`.
+
+    KMS keys do not go back in time: the newest ones in the backup are included. Adds warnings to `plan`.
+    """
     point, newest = plan.point, backup.newest
     later = keys.LaterKeys(replaces=point.base != newest.base)
     try:
@@ -229,7 +238,7 @@ async def restore(
     keeps_topics: bool = False,
     progress: Progress = lambda _: None,
 ) -> Restored:
-    """Restores the system into an empty data folder and an empty bus. Its backup continues when it starts.
+    """Restores the system into an empty data folder and an empty bus. The restored system continues the same backup.
 
     With `keeps_topics`, the system's Kafka cluster still exists, and only the newest files are restored. Raises
     SixfoldError.
@@ -289,7 +298,7 @@ def _plan_for_files(backup: Backup, at_ms: int | None) -> Plan:
 def _write_all(
     backup: Backup, plan: Plan, data_dir: Path, bus_url: str, clock: clocks.Clock, progress: Progress
 ) -> None:
-    """Writes the files, and the bus unless `bus_url` is empty."""
+    """Restores the backup's files into `data_dir`. Also restores the topics, unless `bus_url` is empty."""
     mark = data_dir / system_file.RESTORING_FILE
     private_files.make_folder(data_dir)
     private_files.write_new(mark, b"")
@@ -347,14 +356,17 @@ def _remove(path: Path) -> None:
 
 
 class Files:
-    """Tracks the paths and sizes of the files that a series of changes creates."""
+    """Tracks the paths and sizes of the files that a restore creates from the changes in a backup."""
 
     def __init__(self) -> None:
         self.sizes: dict[bytes, int | None] = {}
         """The size of each file by its path; None for a folder."""
 
     def check(self, change: Folder | Chunk | Removal) -> None:
-        """Records the next change. Raises DamagedError if it cannot be applied inside a data folder."""
+        """Checks the next file change of a backup against the earlier changes, and remembers it.
+
+        Raises DamagedError if the change cannot be applied inside a data folder.
+        """
         path, sizes = change.path, self.sizes
         parent, slash, name = path.rpartition(b"/")
         fits = name not in (b"", b".", b"..") and (not slash or sizes.get(parent, 0) is None)
@@ -397,7 +409,10 @@ async def verify(backup: Backup, progress: Progress = lambda _: None) -> Verifie
 
 
 def _earliest_ms(backup: Backup, last: Point) -> int:
-    """Returns the earliest second to which all volumes can be restored. `last` must be restorable. Blocks."""
+    """Returns the earliest time to which all volumes can be restored, rounded to a whole second.
+
+    `last` must be a restore point that can be restored. This call blocks.
+    """
     stored = volume_client.volume_backups(volumes.url_of(backup.url), last.cut_ms)
     begun_ms = max((each.earliest_ms for each in stored), default=0)
     return min(last.at_ms, (begun_ms + archive.IDLE_MS) // 1000 * 1000)  # its point may be IDLE_MS older

@@ -36,7 +36,10 @@ class Scanner:
     """
 
     def __init__(self, data_dir: Path, stamps: dict[bytes, Stamp], add: Callable[[Change], None]) -> None:
-        """`stamps` describes what the backup has already, by path."""
+        """Creates a scanner that finds changed files in `data_dir` and passes each change to `add`.
+
+        `stamps` has the inode, size and modification time of each file that is already in the backup, by path.
+        """
         self._data_dir = os.fspath(data_dir)
         self._add = add
         self._clock = clocks.SystemClock()  # the real clock, because file times come from it
@@ -72,7 +75,10 @@ class Scanner:
                 continue
 
     def scan(self) -> None:
-        """Reports all changes since the last scan. Raises OSError and BackupError."""
+        """Passes each change in the data folder since the last scan to the callback `add`.
+
+        Raises OSError and BackupError.
+        """
         self._folder("", os.stat(self._data_dir))
 
     def _folder(self, path: str, found: os.stat_result) -> None:

@@ -52,7 +52,10 @@ class _Waiting(NamedTuple):
 
 
 class Writer:
-    """Adds restore points to a backup. Its methods raise SixfoldError and OSError; then close it and use a new one."""
+    """Adds restore points to a backup.
+
+    Its methods raise SixfoldError and OSError. After an error, close the writer and create a new one.
+    """
 
     def __init__(self, process: Process, vault: Vault, kept: Archive, chosen: settings.Settings) -> None:
         self.archive = kept
@@ -73,7 +76,7 @@ class Writer:
         self._root_file = b""
 
     async def open(self) -> None:
-        """Finds the newest point, and checks that this system wrote it."""
+        """Finds the newest restore point in the backup, and checks that this system wrote it."""
         data_dir = self._process.data_dir
         sequence = await asyncio.to_thread(archive.newest_sequence, self.archive.store)
         cursor = None
@@ -98,7 +101,7 @@ class Writer:
             await asyncio.gather(self._housekeeping, return_exceptions=True)
 
     async def step(self) -> Point | None:
-        """Stores a point with everything that changed. Returns None if none was needed."""
+        """Stores and returns a new restore point with all changes since the last one; None if none was needed."""
         now_ms = clocks.now_ms(self._process.clock)
         if self._recorder is None or self.newest is None or now_ms - self.newest.point.at_ms > PAUSE_MS_MAX:
             await self._begin_generation()
@@ -224,7 +227,7 @@ def _begun_ms(generation: str) -> int:
 
 
 class BackupService:
-    """Runs a `Writer`, replaces it after an error, and writes the status file."""
+    """Keeps the continuous backup running, and writes its status file. After an error, it starts a new `Writer`."""
 
     def __init__(
         self, process: Process, vault: Vault, open_store: Callable[[str], Store] = archive.system_store
@@ -262,7 +265,7 @@ class BackupService:
         return not self.status.problem
 
     async def close(self) -> None:
-        """Ends all work, and forgets the key."""
+        """Stops the running backup, and drops its encryption key from memory."""
         if self._writer is not None:
             await self._writer.close()
         self._writer = None

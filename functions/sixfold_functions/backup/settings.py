@@ -56,13 +56,13 @@ def write(data_dir: Path, settings: Settings) -> None:
 
 
 def remove(data_dir: Path) -> None:
-    """Turns the backup off. The journal stays, so that a later start can continue."""
+    """Turns the backup off. Keeps the journal of what was uploaded, so that the backup can continue later."""
     for name in ("settings.json", "status.json"):
         (data_dir / FOLDER / name).unlink(missing_ok=True)
 
 
 def read_status(data_dir: Path) -> Status:
-    """Returns what the service wrote last."""
+    """Reads the status that the backup service saved last; a default status if the file is missing or unreadable."""
     try:
         return msgspec.json.decode((data_dir / FOLDER / "status.json").read_bytes(), type=Status)
     except (OSError, msgspec.DecodeError):
@@ -70,13 +70,13 @@ def read_status(data_dir: Path) -> Status:
 
 
 def write_status(data_dir: Path, status: Status) -> None:
-    """Replaces the status, without waiting for the disk. Raises OSError."""
+    """Replaces the backup's status file, `status.json`, without an fsync. Raises OSError."""
     draft = data_dir / FOLDER / "status.draft"
     draft.write_bytes(msgspec.json.encode(status))
     draft.replace(draft.with_suffix(".json"))
 
 
 def age_s(settings: Settings, status: Status, now_ms: int) -> float:
-    """Age of the last backed-up second; before the first one, the time since the backup was started."""
+    """Returns the seconds since the newest restore point, or since the backup was started if it has none yet."""
     # After the clock was set back, that second is in the future and says nothing.
     return abs(now_ms - (status.latest_ms or settings.started_ms)) / 1000

@@ -21,7 +21,10 @@ _DURABLE = VolumeDurableAdvanced.__event__.topic
 
 
 def unencrypted(names: Iterable[str]) -> list[str]:
-    """Returns one warning about the unencrypted volumes `names`, or none. Volumes of databases are left out."""
+    """Returns a list with one warning that the volumes `names` are not encrypted in the backup.
+
+    Volumes of databases are not named, because a database encrypts its own data. The list is empty if no name remains.
+    """
     listed = ", ".join(name for name in names if not _OF_DATABASE.match(name))
     said = (
         f"records and snapshots of volume {listed} are not encrypted in the store; set SIXFOLD_VOLUME_KMS_KEY, then run "
@@ -51,7 +54,8 @@ class DurableLsns:
     async def read(self, left_out: Iterable[str]) -> dict[str, int]:
         """Returns the durable log sequence number of each volume that has records. Raises BusError.
 
-        `left_out` names the topics that are not backed up. The volumes' topics are among them.
+        `left_out` names the topics that the system's backup skips. They include the volumes' topics, from which the
+        numbers are read.
         """
         bus = self._process.require_bus()
         topics = [topic for topic in left_out if topic == _DURABLE or topic.startswith(f"{_DURABLE}.")]
@@ -71,9 +75,9 @@ class DurableLsns:
 
 
 def behind(lsns: Mapping[str, int], cut_ms: int, backups: Iterable[VolumeBackup]) -> dict[str, int]:
-    """Returns the volumes whose own backup has not reached a restore point, each with the time at which it ends.
+    """Finds the volumes whose backups end before a restore point. Returns the end time of each such backup.
 
-    `lsns` and `cut_ms` are the volumes' log sequence numbers at the restore point, and its time.
+    `lsns` has each volume's LSN at the restore point. `cut_ms` is the time of the restore point.
     """
     by_name = {each.volume: each for each in backups}
     found = {}

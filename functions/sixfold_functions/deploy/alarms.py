@@ -47,9 +47,10 @@ class State(NamedTuple):
 
 
 async def reason_to_stop(process: Process, names: Sequence[str], *, ignore_errors: bool) -> str:
-    """Returns why the alarms `names` stop a deployment; empty if they do not. An unknown alarm is not on.
+    """Checks the alarms `names`, and returns the reason to stop a deployment; empty if there is none.
 
-    An alarm whose query fails stops the deployment too, except with `ignore_errors`.
+    An alarm that is on is a reason. So is an alarm whose query fails, unless `ignore_errors` is set. Unknown alarms are
+    ignored.
     """
     if not names:
         return ""
@@ -84,7 +85,7 @@ def new_alarm(name: str, now_s: float) -> catalog.Document:
 
 
 def with_state(alarm: catalog.Document, value: str, reason: str, now_s: float) -> catalog.Document:
-    """Returns the alarm with another stored state."""
+    """Returns a copy of `alarm` with the state `value`, its `reason`, and the time of the change."""
     return {**alarm, "StateValue": value, "StateReason": reason, "StateUpdatedTimestamp": now_s}
 
 
@@ -118,7 +119,7 @@ class _Answer(msgspec.Struct):
 
 
 class _Prometheus:
-    """Sends instant queries."""
+    """Sends instant queries to the HTTP API of Prometheus, to evaluate alarms."""
 
     def __init__(self, http: httpx.AsyncClient) -> None:
         self._http = http

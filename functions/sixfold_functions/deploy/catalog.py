@@ -122,9 +122,9 @@ def new_application(name: str, application_id: str, now_s: float, platform: str 
 
 
 def new_group(application_id: str, name: str, group_id: str) -> Document:
-    """Returns a group with Sixfold's defaults, which are stricter than CodeDeploy's.
+    """Returns a new deployment group with Sixfold's defaults, which are stricter than CodeDeploy's.
 
-    The group selects the fleet that has the same name. Any failure stops a deployment and rolls it back.
+    The group deploys to the fleet of instances named `name`. Any failure stops a deployment and rolls it back.
     """
     return {
         "applicationId": application_id,

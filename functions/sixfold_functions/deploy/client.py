@@ -35,7 +35,7 @@ _LOOK_S_MIN, _LOOK_S_MAX = 0.01, 0.25
 
 
 class NotAcceptedError(SixfoldError):
-    """The deploy functions did not accept a request in time. They will accept it when they run again."""
+    """A deployment request was not accepted in time. It will be accepted when the `deploy` functions run again."""
 
 
 class History:
@@ -79,7 +79,7 @@ async def _open_history(process: Process) -> History:
 
 
 async def history(process: Process) -> History:
-    """Returns the history with all changes until now. Raises BusError."""
+    """Returns the up-to-date history of all deployments. Raises BusError."""
     found = await process.resources.get(_open_history)
     await found.view.catch_up()
     return found
@@ -145,7 +145,7 @@ class Target(msgspec.Struct, kw_only=True):
     """Its lifecycle events by name, in order. Unstarted ones are `Pending`; `Skipped` if `status` is final."""
 
     def apply(self, event: DeploymentTargetChanged) -> None:
-        """Applies a change. A repeated change has no lasting effect."""
+        """Updates the deployment status of this instance from `event`. Repeated events have no lasting effect."""
         if self.status in model.TARGET_ENDED:
             return
         self.status, self.message, self.changed_at_ms = event.status, event.message, event.changed_at_ms

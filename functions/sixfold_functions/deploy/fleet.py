@@ -1,8 +1,9 @@
-"""Starts and ends the instances of fleets.
+"""Starts and ends the instances of fleets, the named groups of machines to which deployments go.
 
-On this machine, an instance is a `deploy.agent` process of the supervisor. Elsewhere, two shell commands of the operator
-start and end it. The catalog's entries of the kind `fleet` are `Fleet`s. An instance that Sixfold starts has the member
-`launchedFor`, the name of its fleet. It joins that fleet when it has an agent and an address.
+On this machine, an instance is a `deploy.agent` process that the supervisor runs. On other machines, instances are
+started and ended by two shell commands that the operator provides. The catalog stores each `Fleet` as an entry of the
+kind `fleet`. An instance that Sixfold starts has the name of its fleet in the field `launchedFor`. It joins that fleet
+once it has an agent and an address.
 """
 
 from __future__ import annotations
@@ -58,7 +59,10 @@ class Fleet(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
 
 
 def fleet_of(known: catalog.Catalog, name: str) -> Fleet:
-    """Returns a fleet. A fleet without a catalog entry runs its instances on this machine."""
+    """Returns the settings of the fleet (group of instances) `name`.
+
+    If the fleet has no stored settings, returns the defaults: its instances run on this machine.
+    """
     return msgspec.convert(known.all("fleet").get(name, {"name": name}), Fleet)
 
 
@@ -100,7 +104,7 @@ async def copy(process: Process, original: str, deployment_id: str, *, size: int
 
 
 def copied_for(known: catalog.Catalog, deployment_id: str) -> list[str]:
-    """Returns the instances that `copy` has started for a deployment."""
+    """Returns the instances that were started for a deployment as a copy of an existing fleet."""
     ending = f"-{_digest(deployment_id)}"
     return [name for name, each in known.all("instance").items() if each.get("launchedFor", "").endswith(ending)]
 

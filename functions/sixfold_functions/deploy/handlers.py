@@ -135,10 +135,10 @@ async def _group_id_of(request: DeploymentRequested, ctx: Context) -> str:
 
 
 def _memberships(change: DeployCatalogChanged, known: catalog.Catalog, at_ms: int) -> list[Event]:
-    """Returns an event for each group that an instance has joined or left.
+    """Returns an event for each deployment group that an instance has joined or left through `change`.
 
-    Also returns requests to remove it from the load balancers of the groups that it has left. An instance joins only
-    when it has an agent.
+    Also returns requests to remove the instance from the load balancers of the groups that it has left. An instance
+    joins a group only once it has a deployment agent.
     """
     name = change.entry.removeprefix("instance/")
     before, after = json.loads(change.previous or "{}"), json.loads(change.document or "{}")
@@ -203,7 +203,7 @@ def _is_last(ctx: Context) -> bool:
 async def _signed(
     effects: list[rollout.Effect], group_id: str, limits: model.Limits, ctx: Context
 ) -> list[AgentCommandIssued]:
-    """Signs the commands among `effects` and returns them in the same order."""
+    """Returns a signed event for each agent command in `effects`, in the same order."""
     found = [each for each in effects if isinstance(each, model.AgentCommand)]
     if not found:
         return []
@@ -322,7 +322,7 @@ async def _prepare(group_id: str, spec: DeploymentSpec, ctx: Context) -> tuple[s
 def _named_replacements(
     known: catalog.Catalog, chosen: plan.Document, spec: DeploymentSpec, zones: dict[str, str]
 ) -> list[str]:
-    """Returns the new instances that a blue/green request names; empty for other deployments.
+    """Returns the replacement instances that a blue/green deployment request selects; empty for other deployments.
 
     Raises CannotBeginError if the deployment would have no instances, or too many.
     """

@@ -73,7 +73,7 @@ def is_repair(spec: DeploymentSpec) -> bool:
 
 
 def repair_of(good: DeploymentSpec, deployment_id: str, creator: str, only: list[str]) -> DeploymentSpec:
-    """Returns a repair that installs the revision of `good` on the instances `only`."""
+    """Returns a deployment that repairs the instances `only` by installing the revision of the deployment `good`."""
     return msgspec.structs.replace(
         good, deployment_id=deployment_id, creator=creator, only=only, config="", ignore_application_stop_failures=True
     )
@@ -116,7 +116,7 @@ class Target(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
 
 class Deployment(msgspec.Struct, frozen=True, kw_only=True):
-    """A deployment to one group."""
+    """The state of one deployment to a group of instances: its status, its plan and its progress."""
 
     spec: DeploymentSpec
     created_ms: int
@@ -152,12 +152,15 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
         return self.plan.phases[self.phase]
 
     def command_id(self, instance: str) -> str:
-        """Returns the id of the current command of an instance that is in progress."""
+        """Returns the id of the command that `instance` is running now. The deployment to it must be in progress."""
         return f"{self.id}/{instance}/{self.phase}.{self.targets[instance].first}"
 
     @property
     def has_room(self) -> bool:
-        """Whether one more instance may go out of service. In a repair, failed instances do not count."""
+        """Whether the deployment may take one more instance out of service.
+
+        Failed instances count as out of service, except in a rollback or a deployment to newly joined instances.
+        """
         assert self.plan is not None, "a deployment has instances once it is prepared"
         phase, busy = self.current_phase, len(self.targets)
         failed = 0 if is_repair(self.spec) else len(self.failures)
@@ -241,7 +244,7 @@ class Timer(NamedTuple):
 
 
 def without(retirement: Retirement, instances: frozenset[str]) -> Retirement:
-    """Returns a copy of `retirement` without `instances`."""
+    """Returns a copy of `retirement`, the plan to take instances out of service, that leaves out `instances`."""
     kept = [each for each in retirement.instances if each not in instances]
     return msgspec.structs.replace(retirement, instances=kept)
 

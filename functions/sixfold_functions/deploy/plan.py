@@ -51,7 +51,7 @@ class CannotBeginError(Exception):
 
 
 class Extras(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
-    """Settings of a group that CodeDeploy does not have. They are in its member `sixfold`."""
+    """Settings of a deployment group that only Sixfold has, not CodeDeploy. They are in the group's field `sixfold`."""
 
     stop_on_failure: bool = False
     """Whether the first failed instance fails the deployment, whatever the configuration allows."""
@@ -101,7 +101,10 @@ def settings_of(group: Document, spec: DeploymentSpec) -> Document:
 
 
 def is_blue_green(settings: Document, spec: DeploymentSpec) -> bool:
-    """Returns whether the deployment replaces the group's instances. Repairs are always in place."""
+    """Returns whether the deployment is blue/green, which means that it replaces the group's instances.
+
+    A deployment to a given list of instances (`spec.only`) is never blue/green: it always updates them in place.
+    """
     return settings.get("deploymentStyle", {}).get("deploymentType") == "BLUE_GREEN" and not spec.only
 
 
@@ -171,7 +174,7 @@ def _extras(settings: Document) -> Extras:
 
 
 def _by_zone(whole: Phase, zonal: Document, zones: Mapping[str, str]) -> list[Phase]:
-    """Splits a phase into one for each zone, with a wait between them."""
+    """Splits the deployment phase `whole` into one phase per zone, with a waiting time between the phases."""
     phases: list[Phase] = []
     for zone in sorted({zones[each] for each in whole.instances}):
         size = sum(each == zone for each in zones.values())

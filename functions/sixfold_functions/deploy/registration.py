@@ -25,8 +25,8 @@ _FLEET, _ADDRESS = "fleet", "address"
 def credential_of(data_dir: Path, instance: str, fleet: str = "", address: str = "") -> Path:
     """Creates the credential of an instance if it has none. Returns the path of its token file.
 
-    The credential's record keeps `fleet` and `address`, if given, for the time when the agent first connects. Raises
-    UsageError for an invalid fleet name.
+    `fleet` and `address`, if given, are stored with the credential. They are used when the instance's agent first
+    connects. Raises UsageError for an invalid fleet name.
     """
     if fleet and not catalog.NAME.fullmatch(fleet):
         raise UsageError(f"fleet is {fleet[:120]!r}; expected {catalog.NAMES}")
@@ -70,7 +70,10 @@ async def register(
 
 
 async def enrol(process: Process, agent: Principal) -> None:
-    """Records that an instance has an agent. A missing fleet or address is taken from the agent's credential."""
+    """Records that an instance has a deployment agent.
+
+    If the instance has no fleet or no address yet, it gets the one in the agent's credential.
+    """
     if (await catalog.read(process)).all("instance").get(agent.name, {}).get("hasAgent"):
         return
     async with catalog.changing(process) as known:

@@ -50,7 +50,7 @@ _FAILURE_CHARS_MAX = 400
 
 
 class _Decision:
-    """One call of `decide`: the new state of the group and the effects so far."""
+    """Collects the results of one step of a rollout: the deployment group's new state, and the effects to carry out."""
 
     def __init__(self, group: Group, now_ms: int, limits: Limits) -> None:
         self.group = group
@@ -260,7 +260,7 @@ class _Decision:
         return True
 
     def _end_wait(self) -> bool:
-        """Ends the wait for the plan, or the wait after a phase, if its time is over. Returns whether it did."""
+        """Ends the wait for the deployment's plan, or between two phases, if its time is over. True if it did."""
         deployment = self.running
         if self.now_ms < deployment.wait_until_ms or (deployment.paused and deployment.plan):
             return False
@@ -317,12 +317,12 @@ class _Decision:
         )
 
     def _events_from(self, first: int) -> tuple[str, ...]:
-        """Returns the lifecycle events of the command that begins at a position of the current phase."""
+        """Returns the lifecycle events that form one command, from index `first` in the current phase's events."""
         rest = self.running.current_phase.events[first:]
         return tuple(itertools.takewhile(lambda name: name not in model.TRAFFIC, rest)) or tuple(rest[:1])
 
     def _command(self, instance: str, first: int) -> None:
-        """Gives an instance the command that begins at position `first`, or ends its part in the phase."""
+        """Sends `instance` the command for the phase's events from index `first`; without any, ends its phase."""
         phase, spec, events = self.running.current_phase, self.running.spec, self._events_from(first)
         if not events:
             self._put(instance, None)
@@ -402,7 +402,7 @@ class _Decision:
             self.effects.append(TrafficChangeRequested(balancer=self.plan.balancer, instance=instance, action="allow"))
 
     def _roll_back(self, *, wanted: bool) -> str:
-        """Queues the rollback of the running deployment, if it has one. Returns a sentence to add to the reason."""
+        """Queues a rollback of the running deployment, if it needs one. Returns a sentence that tells users so."""
         deployment, plan, good = self.running, self.plan, self.group.last_good
         touched = [name for name, status in deployment.statuses.items() if status != model.SKIPPED]
         undo_id, creator = model.deployment_id_of(f"{deployment.id}/rollback"), model.ROLLBACK + deployment.id
@@ -431,7 +431,7 @@ class _Decision:
         return said
 
     def give_up(self, reason: str) -> None:
-        """Fails the running deployment without a command to any instance."""
+        """Marks the running deployment as failed, without sending a command to any instance."""
         deployment = self.group.current
         if deployment is not None:
             for instance, status in deployment.statuses.items():
@@ -512,7 +512,7 @@ class _Decision:
         self.effects.append(replace(event, **fields))
 
     def result(self) -> tuple[Group, list[Effect]]:
-        """Publishes the changed deployments and sets the timer. Returns the new state and all effects."""
+        """Returns the group's new state and all effects, with those that publish changes and set the timer."""
         for deployment in self._changed.values():
             self.effects += deployment.events(self.group.id, self.now_ms)
         # The timer is not moved when a report extends a deadline. It fires early and is set again, which is cheaper.

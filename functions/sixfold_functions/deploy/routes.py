@@ -50,7 +50,10 @@ T = TypeVar("T")
 
 
 def routes(gateway: Gateway) -> Sequence[Route]:
-    """Returns the routes, and adds CodeDeploy's API. The consumer of `deploy.commands` starts and stops with the gateway."""
+    """Returns the HTTP routes for deployment agents, and registers CodeDeploy's API at the gateway.
+
+    The consumer of the topic `deploy.commands` starts and stops with the gateway.
+    """
     agents = _Agents(gateway.process)
     gateway.on_start.append(agents.hub.start)
     gateway.on_stop.append(agents.hub.stop)
@@ -69,7 +72,7 @@ def routes(gateway: Gateway) -> Sequence[Route]:
 
 
 class _Agents:
-    """The request handlers."""
+    """Handles the HTTP requests that deployment agents send to the gateway."""
 
     def __init__(self, process: Process) -> None:
         self.hub = AgentCommandQueue(process)
@@ -173,7 +176,7 @@ def _principal(request: Request) -> Principal:
 
 
 def _own(request: Request) -> Principal:
-    """Returns the calling instance. Raises Problem if the path names another one."""
+    """Returns the instance whose agent sent the request. Raises Problem if the URL names another instance."""
     instance, principal = request.path_params["instance"], _principal(request)
     if principal.name != instance:
         raise Problem(403, f"the credential belongs to {principal.name!r}, not to instance {instance!r}")
@@ -193,7 +196,7 @@ _RETRY_S = 1.0
 
 
 class AgentCommandQueue:
-    """Recent commands by instance. Call `start` before the first request."""
+    """Keeps the recent commands for each instance's deployment agent. Call `start` before the first request."""
 
     def __init__(self, process: Process) -> None:
         self._process = process
@@ -247,7 +250,10 @@ class AgentCommandQueue:
         ]
 
     async def _read(self) -> None:
-        """Consumes the topic until cancelled. Starts again from 24 hours ago if the bus fails."""
+        """Reads the commands for agents from their topic until cancelled.
+
+        If the bus fails, it reads the commands of the last 24 hours again.
+        """
         while True:
             since = Start("timestamp", clocks.now_ms(self._process.clock) - DOWNLOADS_MS)
             try:

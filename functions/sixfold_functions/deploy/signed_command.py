@@ -31,7 +31,7 @@ class CommandRefusedError(SixfoldError):
 
 
 class Command(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Tells the agent of one instance to run lifecycle events, or to end its work for a deployment."""
+    """A command for the deployment agent of one instance: run lifecycle events, or end the work for a deployment."""
 
     command_id: str
     instance: str

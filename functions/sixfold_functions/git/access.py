@@ -113,7 +113,7 @@ def _regions_of_aws() -> tuple[str, ...]:
 
 
 def regions() -> Iterator[str]:
-    """Yields the regions that a client may have signed for. The password does not contain the region."""
+    """Yields the AWS regions to try when checking a git password, which is a signature that omits its region."""
     yield credential_helper.REGION
     yield from _regions_of_aws()
 
@@ -125,7 +125,10 @@ class GitPasswords:
         self._clock = clock
 
     async def principal(self, user: str, password: str, scope: Scope, signer: Signer) -> Principal | None:
-        """Returns the owner of the access key that signed the repository's path, or None."""
+        """Verifies a CodeCommit git password, which is a signature of the repository's path made with an access key.
+
+        Returns the owner of the access key, or None if the password is not valid.
+        """
         found, place = _PASSWORD.fullmatch(password), _REPOSITORY.fullmatch(scope["path"])
         if found is None or place is None:
             return None

@@ -24,7 +24,7 @@ log = structlog.get_logger()
 
 
 class RepositoryMaintenance:
-    """Publishes missed events and packs repositories. Each gateway process runs one."""
+    """Packs git repositories, and publishes the push events that were missed earlier. Each gateway process runs one."""
 
     def __init__(
         self, repositories: client.GitRepositories, publication: PushEventPublisher, clock: clocks.Clock
@@ -67,7 +67,7 @@ class RepositoryMaintenance:
         self._has_untidy.set()
 
     async def run(self) -> None:
-        """Runs both maintenance tasks until cancelled."""
+        """Publishes missed `git.pushed` events and repacks repositories, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._publish_late(), name="git.sweep.publish")
             tasks.create_task(self._pack_untidy(), name="git.sweep.pack")
@@ -136,7 +136,10 @@ class RepositoryMaintenance:
 
 
 def open_maintenance(process: Process) -> RepositoryMaintenance:
-    """Creates the RepositoryMaintenance of a process, without starting it. A gateway uses its own running one."""
+    """Creates a `RepositoryMaintenance` for this process, without starting it.
+
+    In a gateway, the one that is already running is used instead.
+    """
     repositories = client.open_repositories(process)
     publication = PushEventPublisher(repositories, process.require_bus(), process.clock)
     return RepositoryMaintenance(repositories, publication, process.clock)

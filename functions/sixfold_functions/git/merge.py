@@ -116,7 +116,7 @@ class Merge:
         return tree
 
     def sides_at(self, path: str) -> Conflict:
-        """Returns what the three commits have at a path, whether or not it conflicts."""
+        """Returns the entries at `path` in the merge base, the destination and the source, even without a conflict."""
         commits = (self._objects.commit(self.base), self.destination, self.source)
         return Conflict(path, *(each and self._objects.entry(each.tree, path) for each in commits))
 

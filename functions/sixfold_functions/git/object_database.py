@@ -329,7 +329,7 @@ class PathConflictError(client.GitError):
 
 
 class TreeEditor:
-    """A tree with changes. Only the folders on the changed paths are read."""
+    """Edits a git tree: adds, changes and removes files. Reads only the folders on the changed paths."""
 
     def __init__(self, objects: ObjectDatabase, tree: str) -> None:
         """Starts from the git tree with the id `tree`. An empty id means a tree without files."""
@@ -399,7 +399,7 @@ _HUNK_HEADER = re.compile(rb"@@ -(\d+)(?:,(\d+))? \+(\d+)(?:,(\d+))? @@")
 
 
 class FileChange(NamedTuple):
-    """A file that differs between two trees. It is None on the side that lacks it."""
+    """A file that differs between two git trees. `before` is None if it was added, and `after` if it was deleted."""
 
     path: str
     before: Entry | None

@@ -141,9 +141,9 @@ def _with_deleter(move: reflog.Move, deletion: Deletion | None) -> reflog.Move:
 
 
 def _read_log(path: Path, known: reflog.Known) -> tuple[str | None, list[reflog.Line]]:
-    """Reads a reflog from the last published line. Returns the ref's value there, and the later lines.
+    """Reads the lines of a reflog that are not yet published as events.
 
-    The value is None if the reflog was replaced since then.
+    Returns the ref's last published commit id, and the new lines. The id is None if the reflog was replaced since then.
     """
     start = max(0, known.log_bytes - LOOK_BACK_BYTES)
     try:

@@ -1,4 +1,4 @@
-"""Changes a ref on the server, by the same rules and with the same event as a push."""
+"""Changes a branch or tag on the server without a push. Checks the same rules and emits the same event as a push."""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ def find(arn: str) -> AwsPolicy | None:
 
 @functools.cache
 def arns() -> tuple[str, ...]:
-    """Returns the ARNs of all policies."""
+    """Returns the ARNs of all AWS managed policies."""
     return tuple(f"{PREFIX}{name}" for name in _read())
 
 

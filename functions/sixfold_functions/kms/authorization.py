@@ -27,7 +27,7 @@ from sixfold_functions.kms.key_store import KeyLookup, KeyStore, Region
 from sixfold_functions.policy import condition_keys
 from sixfold_functions.policy import document as policies
 from sixfold_functions.policy.document import Principal, Verdict
-from sixfold_functions.root_key.file_format import WrappingKeys
+from sixfold_functions.root_key.file_format import DomainKeys
 
 # Condition keys of a call: its parameters and the properties of the key.
 #
@@ -168,7 +168,7 @@ class DecisionCache:
         return self
 
     def get(self, caller: Hashable, question: Hashable) -> object:
-        """Returns the stored result, or None."""
+        """Returns the cached authorization result for `caller` and `question`, or None."""
         return self._answers.get((caller, question))
 
     def keep(self, caller: Hashable, question: Hashable, answer: object) -> None:
@@ -222,7 +222,7 @@ class Caller:
 
     @property
     def conditions(self) -> Context:
-        """The current condition keys that describe the caller."""
+        """The current values of the IAM condition keys that describe the caller."""
         return self.context if self.look is None else self.look()
 
     @property
@@ -244,7 +244,7 @@ class Service(NamedTuple):
     """What KMS operations work with: the key store, the keys that encrypt key material, randomness and the time."""
 
     ring: KeyStore
-    domain: WrappingKeys
+    domain: DomainKeys
     entropy: Callable[[int], bytes]
     now_ms: int
     loader: asymmetric.Loader
@@ -518,7 +518,7 @@ def cipher(call: Call, key: KeyChanged, version: str = "") -> ciphertext.Key:
     return _unwrapped(key_store.cipher, call, key, version)
 
 
-def _unwrapped(unwrap: Callable[[WrappingKeys, KeyChanged, str], T], call: Call, key: KeyChanged, version: str) -> T:
+def _unwrapped(unwrap: Callable[[DomainKeys, KeyChanged, str], T], call: Call, key: KeyChanged, version: str) -> T:
     domain = call.service.domain
     if key.root_id != domain.root_id:
         raise KmsApiError(

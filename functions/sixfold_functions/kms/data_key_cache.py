@@ -108,7 +108,7 @@ class DataKeyCache:
         self._counts = Counts()
 
     def counts(self) -> Counts:
-        """Returns the statistics."""
+        """Returns a copy of the cache's statistics: hits, misses and dropped keys."""
         with self._lock:
             return dataclasses.replace(self._counts)
 

@@ -52,7 +52,7 @@ Slowly = Callable[[Callable[[], Any]], Any]
 
 
 class _TakesLongError(Exception):
-    """Signals that a decision needs the result of slow work, for example a new RSA key."""
+    """Signals that a request cannot be answered until slow work is done, such as generating an RSA key."""
 
     def __init__(self, work: Callable[[], Any]) -> None:
         super().__init__()
@@ -83,7 +83,7 @@ class KeyEngine:
         self._clock = process.clock
         self._data_dir = process.data_dir
 
-    def party(self, request: KeyRequested) -> AuthenticatedSession:
+    def authenticate(self, request: KeyRequested) -> AuthenticatedSession:
         """Decrypts the session token in a request. Returns the session with its secret key. Raises KmsApiError."""
         keys = self._session_keys()
         try:
@@ -94,7 +94,10 @@ class KeyEngine:
         return AuthenticatedSession(session, identity.secret(keys, session.access_key_id))
 
     def operator(self, name: str) -> AuthenticatedSession:
-        """Creates a session of the operator for one call by the system itself. Raises KmsApiError."""
+        """Creates a session with the operator's (root) identity, for one KMS call that the system itself makes.
+
+        Raises KmsApiError.
+        """
         now_s = int(self._clock.now())
         session = identity.Session(
             access_key_id=identity.access_key_id(os.urandom),
@@ -104,22 +107,22 @@ class KeyEngine:
             issued_at_s=now_s,
             expires_at_s=now_s + OPERATOR_SESSION_S,
         )
-        return self.party_of(session)
+        return self.with_secret(session)
 
-    def party_of(self, session: identity.Session) -> AuthenticatedSession:
+    def with_secret(self, session: identity.Session) -> AuthenticatedSession:
         """Returns `session` together with its secret access key. Raises KmsApiError."""
         return AuthenticatedSession(session, identity.secret(self._session_keys(), session.access_key_id))
 
-    def signed(self, request: KeyRequested, party: AuthenticatedSession) -> KeyRequested:
-        """Returns `request` signed with the credentials of the session `party`. Raises KmsApiError."""
-        credentials = identity.mint(self._session_keys(), party.session, os.urandom)
+    def signed(self, request: KeyRequested, authenticated: AuthenticatedSession) -> KeyRequested:
+        """Returns `request` signed with the credentials of the given session. Raises KmsApiError."""
+        credentials = identity.mint(self._session_keys(), authenticated.session, os.urandom)
         named = msgspec.structs.replace(
             request,
             access_key_id=credentials.access_key_id,
             session_token=credentials.session_token,
             signed_at_ms=clocks.now_ms(self._clock),
         )
-        return msgspec.structs.replace(named, signature=signed_requests.sign(party.secret, named))
+        return msgspec.structs.replace(named, signature=signed_requests.sign(authenticated.secret, named))
 
     def _session_keys(self) -> identity.SessionKeys:
         try:
@@ -127,15 +130,15 @@ class KeyEngine:
         except RootKeyError as error:
             raise KmsApiError("KMSInternalException", "The key service cannot open its root key.") from error
 
-    def caller(self, party: AuthenticatedSession, request: KeyRequested) -> Caller:
+    def caller(self, authenticated: AuthenticatedSession, request: KeyRequested) -> Caller:
         """Verifies the request's signature and returns the caller. Raises KmsApiError."""
-        caller = self.caller_of(party)
+        caller = self.caller_of(authenticated)
         signed_requests.check_signature(request, caller)
         return caller
 
-    def caller_of(self, party: AuthenticatedSession) -> Caller:
+    def caller_of(self, authenticated: AuthenticatedSession) -> Caller:
         """Returns the caller that a session represents, with its current permissions."""
-        session = party.session
+        session = authenticated.session
         return Caller(
             arn=identity.session_arn(session),
             kind=KINDS.get(session.kind, "AssumedRole"),
@@ -143,7 +146,7 @@ class KeyEngine:
             issuer=session.issuer,
             subject=session.subject,
             issued_at_s=session.issued_at_s,
-            secret=party.secret,
+            secret=authenticated.secret,
             permits=lambda action, resource, context: identity.permits(
                 self._directory.directory, session, action, resource, context, self._clock.now()
             ),
@@ -168,10 +171,10 @@ class KeyEngine:
             self._callers[place] = found  # keeps a reference to the session, so that its id() is not reused
         return found[1]
 
-    def check_time(self, party: AuthenticatedSession, request: KeyRequested) -> None:
+    def check_time(self, authenticated: AuthenticatedSession, request: KeyRequested) -> None:
         """Raises KmsApiError if the session or the signature has expired."""
         try:
-            identity.check_time(party.session, self._clock.now())
+            identity.check_time(authenticated.session, self._clock.now())
         except identity.IamApiError as refusal:
             raise KmsApiError(refusal.code, refusal.message) from refusal
         signed_requests.check_fresh(request, clocks.now_ms(self._clock))
@@ -208,7 +211,7 @@ class KeyEngine:
         return await self._run_with_latest_data(decide)
 
     async def _run_with_latest_data(self, decide: Callable[[Slowly], Outcome]) -> Outcome:
-        """Runs `decide`. If it rejects the request, runs it again with the latest keys and policies."""
+        """Runs the KMS operation `decide`. If it is rejected, loads the latest keys and policies and runs it again."""
         await self.catch_up(FRESH_S)
         try:
             return await self._run(decide)
@@ -254,10 +257,11 @@ class KeyEngine:
             settled=self._settled.at((self._directory.directory.changes, self.ring.changes)),
         )
 
-    async def rotate_wrapping_key(self) -> int:
-        """Replaces the key that encrypts stored key material, or destroys its old versions, if that is due.
+    async def rotate_domain_key(self) -> int:
+        """Does the step of the domain key's rotation that is due: replaces the key, or destroys its old versions.
 
-        Returns the number of KMS keys whose material must be re-encrypted. Raises RootKeyError.
+        The domain key encrypts stored key material. Returns the number of KMS keys whose material must be re-encrypted.
+        Raises RootKeyError.
         """
         await self.catch_up(0.0)
         self._vault.look()
@@ -297,7 +301,7 @@ def _generated(spec: str, slowly: Slowly) -> bytes:
     return made
 
 
-async def open_desk(process: Process) -> KeyEngine:
+async def open_engine(process: Process) -> KeyEngine:
     """Creates the KeyEngine of this process. Raises RootKeyError if a cryptographic self-test fails."""
     self_tests.run()
     vault = await process.resources.get(open_vault)

@@ -32,7 +32,7 @@ from sixfold_functions.kms import key_store
 from sixfold_functions.kms.crypto import ciphertext
 from sixfold_functions.kms.key_store import KeyStore
 from sixfold_functions.root_key import file_format, replication, root_key
-from sixfold_functions.root_key.file_format import Clear, WrappingKeys
+from sixfold_functions.root_key.file_format import Clear, DomainKeys
 
 # Re-encryption of key material for the newest epoch.
 
@@ -40,15 +40,15 @@ RENEWALS_MAX = 500
 """Maximum number of keys that one request re-encrypts, so that its transaction is not too large."""
 
 
-def stale(keys: Iterable[KeyChanged], domain: WrappingKeys) -> list[KeyChanged]:
-    """Returns the KMS keys whose material is still encrypted with an old wrapping key.
+def stale(keys: Iterable[KeyChanged], domain: DomainKeys) -> list[KeyChanged]:
+    """Returns the KMS keys whose material is still encrypted with an old domain key.
 
-    Ignores material that none of the wrapping keys in `domain` can decrypt.
+    Domain keys are the keys that encrypt key material. Material that no key in `domain` can decrypt is ignored.
     """
     return [key for key in keys if _is_stale(key, domain)]
 
 
-def _is_stale(key: KeyChanged, domain: WrappingKeys) -> bool:
+def _is_stale(key: KeyChanged, domain: DomainKeys) -> bool:
     if key.root_id != domain.root_id or key.state == key_store.DELETED:
         return False
     return any(
@@ -58,7 +58,7 @@ def _is_stale(key: KeyChanged, domain: WrappingKeys) -> bool:
     )
 
 
-def _opens(domain: WrappingKeys, key: KeyChanged, version: str) -> bool:
+def _opens(domain: DomainKeys, key: KeyChanged, version: str) -> bool:
     try:
         key_store.unwrap(domain, key, version)
     except ciphertext.InvalidBlobError:
@@ -66,8 +66,8 @@ def _opens(domain: WrappingKeys, key: KeyChanged, version: str) -> bool:
     return True
 
 
-def renewed(key: KeyChanged, domain: WrappingKeys, entropy: Callable[[int], bytes]) -> KeyChanged:
-    """Returns the KMS key with its material re-encrypted with the newest wrapping key in `domain`."""
+def renewed(key: KeyChanged, domain: DomainKeys, entropy: Callable[[int], bytes]) -> KeyChanged:
+    """Returns the KMS key with its key material re-encrypted with the newest domain key in `domain`."""
     versions = {
         version: key_store.wrap(domain, key.key_id, version, key_store.unwrap(domain, key, version), entropy)
         if key_store.epoch_of(key.versions[version]) != domain.epoch and _opens(domain, key, version)
@@ -86,7 +86,7 @@ After this time, no running request still uses the old key.
 
 
 class Seen(NamedTuple):
-    """The facts that decide whether the key that encrypts stored key material must be replaced or destroyed."""
+    """The facts that decide whether a domain key (it encrypts stored key material) must be replaced or destroyed."""
 
     deleted_ms: int
     """Time of the last deletion of a key; -1 if there was none."""
@@ -100,7 +100,7 @@ class Seen(NamedTuple):
 
 
 def turned(found: file_format.Root, clear: Clear, seen: Seen, new_key: bytes) -> tuple[file_format.Root, Clear]:
-    """Takes the next step in replacing the key that encrypts stored key material, if a step is due.
+    """Takes the next step in replacing the domain key, which encrypts stored key material, if a step is due.
 
     After a KMS key was deleted, adds `new_key`. When no material needs the older keys any more, removes them. `found`
     and `clear` are the encrypted and the unencrypted part of the root key file. Returns both, changed or not.
@@ -117,8 +117,8 @@ def turned(found: file_format.Root, clear: Clear, seen: Seen, new_key: bytes) ->
     return after, msgspec.structs.replace(clear, epoch=after.epoch, epoch_since_ms=seen.now_ms)
 
 
-async def turn(data_dir: Path, ring: KeyStore, domain: WrappingKeys, now_ms: int) -> Clear:
-    """Takes the next step in replacing the key that encrypts stored key material, if a step is due.
+async def turn(data_dir: Path, ring: KeyStore, domain: DomainKeys, now_ms: int) -> Clear:
+    """Takes the next step in replacing the domain key, which encrypts stored key material, if a step is due.
 
     Writes the result to the root key file in `data_dir`, and returns the unencrypted part of that file. Several
     processes can call this at the same time. Raises RootKeyError.
@@ -153,8 +153,8 @@ def rotated(
 ) -> tuple[file_format.Root, Clear]:
     """Returns the content of the root key file after a rotation of the root key: (encrypted part, plain part).
 
-    Also adds a new key for encrypting key material, unless the last replacement of that key is not finished. With
-    several zones, only the home zone adds it, and it is not used until all zones have it.
+    Also adds a new domain key (it encrypts key material), unless the last replacement of the domain key is unfinished.
+    With several zones, only the home zone adds the key, and it is not used until all zones have it.
     """
     after = found
     if len(found.epochs) == 1 and not replication.is_copy(data_dir):

@@ -33,7 +33,7 @@ from sixfold_functions.kms import aws_json, epochs, signed_requests
 from sixfold_functions.kms.audit import checkpoints, entries, merkle, records
 from sixfold_functions.kms.audit.entries import links_of
 from sixfold_functions.kms.authorization import Caller, Change, KmsApiError, Outcome
-from sixfold_functions.kms.engine import AuthenticatedSession, KeyEngine, check_lane, open_desk
+from sixfold_functions.kms.engine import AuthenticatedSession, KeyEngine, check_lane, open_engine
 from sixfold_functions.kms.operations import keys
 from sixfold_functions.kms.topics import REQUEST_PARTITIONS
 from sixfold_functions.root_key.root_key import RootKeyError
@@ -155,12 +155,12 @@ class UncommittedChanges:
         self._table = table
 
     async def changes(self) -> list[Change]:
-        """Returns all stored changes."""
+        """Returns the recent changes of KMS keys, aliases and grants, which may not be in `kms.keys` yet."""
         rows = [row for name, row in await self._table.items() if name.startswith(_CHANGE_PREFIX)]
         return [msgspec.convert(data, _TYPES[kind]) for kind, _, data in rows]
 
     async def add(self, changes: Sequence[Change], now_ms: int) -> None:
-        """Stores changes, and deletes those that are older than `KEEP_MS`."""
+        """Stores `changes` to KMS's state in the table, and deletes stored changes that are older than `KEEP_MS`."""
         for name, row in await self._table.items() if changes else ():
             if name.startswith(_CHANGE_PREFIX) and row[1] < now_ms - KEEP_MS:
                 self._table.delete(name)
@@ -187,31 +187,31 @@ USES_WINDOW_S = 0.05
 )
 async def serve(request: KeyRequested, ctx: Context) -> None:
     """Handles a KMS request and records it in the audit trail, whether it is allowed or not."""
-    desk = await ctx.resource(open_desk)
-    party: AuthenticatedSession | None = None
+    engine = await ctx.resource(open_engine)
+    authenticated: AuthenticatedSession | None = None
     caller: Caller | None = None
     parameters: Mapping[str, Any] = {}
     try:
-        party = desk.party(request)
-        caller = desk.caller(party, request)
-        desk.check_time(party, request)
+        authenticated = engine.authenticate(request)
+        caller = engine.caller(authenticated, request)
+        engine.check_time(authenticated, request)
         check_lane(request, ctx.record.key, ctx.record.partition)
         await _remember(request, ctx)
         parameters = aws_json.parameters(request.operation, request.parameters)
-        outcome = await _perform(request, parameters, caller, desk, ctx)
+        outcome = await _perform(request, parameters, caller, engine, ctx)
         sealed = signed_requests.sealed(request, outcome)
     except KmsApiError as refused:
         error = (refused.code, refused.message)
         _audit(ctx, _record(request, parameters or _readable(request), caller, ctx, error=error))
         if refused.code != REPLAYED:
-            ctx.emit(_answer(request, party, ctx, error_code=refused.code, error_message=refused.message))
+            ctx.emit(_answer(request, authenticated, ctx, error_code=refused.code, error_message=refused.message))
         return
     _audit(ctx, _record(request, parameters, caller, ctx, key_arn=outcome.arn))
     ctx.emit(*outcome.changes)
     ctx.emit(
         _answer(
             request,
-            party,
+            authenticated,
             ctx,
             key_id=outcome.arn,
             ciphertext_blob=outcome.result.get("CiphertextBlob", b""),
@@ -233,17 +233,17 @@ async def run_maintenance(tick: ScheduleFired, ctx: Context) -> None:
 
     Also replaces the domain key after a deletion, so that the material of deleted keys becomes unreadable.
     """
-    desk = await ctx.resource(open_desk)
+    engine = await ctx.resource(open_engine)
     try:
-        waiting = await desk.rotate_wrapping_key()
+        waiting = await engine.rotate_domain_key()
         for number in range(1 + waiting // epochs.RENEWALS_MAX):
-            ctx.emit(_maintenance_request(f"{signed_requests.TEND}-{tick.at_ms}-{number}", desk))
+            ctx.emit(_maintenance_request(f"{signed_requests.TEND}-{tick.at_ms}-{number}", engine))
     except (KmsApiError, RootKeyError) as refused:
         raise TemporaryError(f"key maintenance is postponed: {refused}", delay_s=60.0) from refused
 
 
-def _maintenance_request(request_id: str, desk: KeyEngine) -> KeyRequested:
-    """Creates a maintenance request, signed as the operator. Raises KmsApiError."""
+def _maintenance_request(request_id: str, engine: KeyEngine) -> KeyRequested:
+    """Creates the request for the scheduled maintenance of keys, signed as the operator. Raises KmsApiError."""
     request = KeyRequested(
         request_id=request_id,
         lane=signed_requests.ADMIN_LANE,
@@ -253,11 +253,11 @@ def _maintenance_request(request_id: str, desk: KeyEngine) -> KeyRequested:
         signed_at_ms=0,
         signature=b"",
     )
-    return desk.signed(request, desk.operator("kms.maintenance"))
+    return engine.signed(request, engine.operator("kms.maintenance"))
 
 
 async def _remember(request: KeyRequested, ctx: Context) -> None:
-    """Raises KmsApiError if the request was already answered. Otherwise stores its id."""
+    """Stores the id of `request` to detect replays. Raises KmsApiError if the request was already answered."""
     memory = ReplayCache(ctx.table(STATE))
     if await memory.has(request.request_id):
         raise KmsApiError(REPLAYED, "the request was already answered; send a new request")
@@ -265,12 +265,12 @@ async def _remember(request: KeyRequested, ctx: Context) -> None:
 
 
 async def _perform(
-    request: KeyRequested, parameters: Mapping[str, Any], caller: Caller, desk: KeyEngine, ctx: Context
+    request: KeyRequested, parameters: Mapping[str, Any], caller: Caller, engine: KeyEngine, ctx: Context
 ) -> Outcome:
     if not signed_requests.changes(request.operation):
-        return await desk.perform(request, parameters, caller)
+        return await engine.perform(request, parameters, caller)
     recent = UncommittedChanges(ctx.table(STATE))
-    outcome = await desk.perform(request, parameters, caller, await recent.changes())
+    outcome = await engine.perform(request, parameters, caller, await recent.changes())
     await recent.add(outcome.changes, clocks.now_ms(ctx.clock))
     return outcome
 
@@ -300,7 +300,7 @@ def _record(
 
 def _answer(
     request: KeyRequested,
-    party: AuthenticatedSession | None,
+    authenticated: AuthenticatedSession | None,
     ctx: Context,
     *,
     key_id: str = "",
@@ -321,7 +321,7 @@ def _answer(
         error_code=error_code,
         error_message=error_message,
     )
-    return signed_requests.proven(party.secret, request, answer) if party else answer
+    return signed_requests.proven(authenticated.secret, request, answer) if authenticated else answer
 
 
 @function(name="kms.record-calls", on=IamCallRecorded, emits=(AuditRecordAppended,))

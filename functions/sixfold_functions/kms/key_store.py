@@ -1,9 +1,8 @@
 """State of all keys, aliases and grants, and the encryption of key material. Does no I/O.
 
-The state is built from the events in `kms.keys`. Key material in these events is always encrypted with a wrapping key
-(also called domain key), which is stored in the root key file. The encryption context contains the key and version, so
-that material cannot be moved to another key. Each region has its own keys; a multi-Region key has the same id and
-material in several regions.
+The state is built from the events in `kms.keys`. Key material in these events is always encrypted with a domain key,
+which is stored in the root key file. The encryption context contains the key and version, so that material cannot be
+moved to another key. Each region has its own keys; a multi-Region key has the same id and material in several regions.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from msgspec.structs import replace
 from sixfold.gateway.aws import account
 from sixfold_events.types.kms import AliasChanged, GrantChanged, KeyChanged, KeyUsed
 from sixfold_functions.kms.crypto import ciphertext
-from sixfold_functions.root_key.file_format import WrappingKeys
+from sixfold_functions.root_key.file_format import DomainKeys
 
 ACCOUNT = account.ACCOUNT
 REGION = account.REGION
@@ -121,7 +120,7 @@ class Region:
         return KeyLookup(key, key_arn(key) if key else f"{prefix}key/{local.removeprefix('key/')}", "")
 
     def of_version(self, version_id: bytes) -> KeyChanged | None:
-        """Returns the key to which a version belongs, or None."""
+        """Returns the KMS key that has the key material version `version_id`, or None."""
         return self.keys.get(self.by_version.get(version_id.hex(), ""))
 
     def aliases_of(self, key_id: str) -> tuple[str, ...]:
@@ -225,9 +224,9 @@ class KeyStore:
 
     @property
     def lost_epoch(self) -> int:
-        """The highest epoch in which deleted imported key material was encrypted; 0 if there is no such material.
+        """Returns the number of the newest domain key that encrypted imported key material which is now deleted.
 
-        An epoch is the number of a wrapping key, the key that encrypts stored key material.
+        It is 0 if there is no such material. Domain keys encrypt stored key material; their numbers are called epochs.
         """
         return max((region.lost_epoch for region in self._regions.values()), default=0)
 
@@ -236,31 +235,30 @@ class KeyStore:
         return {key.root_id for region in self._regions.values() for key in region.keys.values()}
 
 
-def wrap(domain: WrappingKeys, key_id: str, version: str, material: bytes, entropy: Callable[[int], bytes]) -> bytes:
-    """Encrypts key material with the newest wrapping key in `domain`, so that it can be stored in a topic."""
+def wrap(domain: DomainKeys, key_id: str, version: str, material: bytes, entropy: Callable[[int], bytes]) -> bytes:
+    """Encrypts key material with the newest domain key in `domain`, so that it can be stored in a topic."""
     return sealed(domain, material, _context(key_id, version), entropy)
 
 
-def sealed(
-    domain: WrappingKeys, plaintext: bytes, context: Mapping[str, str], entropy: Callable[[int], bytes]
-) -> bytes:
-    """Encrypts data with the newest wrapping key in `domain`, so that it can be stored in a topic.
+def sealed(domain: DomainKeys, plaintext: bytes, context: Mapping[str, str], entropy: Callable[[int], bytes]) -> bytes:
+    """Encrypts data with the newest domain key in `domain`, so that it can be stored in a topic.
 
-    The data becomes unreadable when that wrapping key is destroyed.
+    Domain keys are KMS's internal keys that encrypt key material. The data becomes unreadable when its domain key is
+    destroyed.
     """
     return ciphertext.seal(domain.key, domain.epoch.to_bytes(16, "big"), plaintext, context, entropy)
 
 
-def unwrap(domain: WrappingKeys, key: KeyChanged, version: str) -> bytes:
-    """Decrypts the stored material of a key version with one of the wrapping keys in `domain`.
+def unwrap(domain: DomainKeys, key: KeyChanged, version: str) -> bytes:
+    """Decrypts the stored material of a key version with one of the domain keys, which encrypt all key material.
 
-    Raises ciphertext.InvalidBlobError if the material belongs to another key, or if its wrapping key was destroyed.
+    Raises ciphertext.InvalidBlobError if the material belongs to another key, or if its domain key was destroyed.
     """
     return opened(domain, key.versions[version], _context(key.key_id, version))
 
 
-def opened(domain: WrappingKeys, given: bytes, context: Mapping[str, str]) -> bytes:
-    """Decrypts data that was encrypted with one of the wrapping keys in `domain`.
+def opened(domain: DomainKeys, given: bytes, context: Mapping[str, str]) -> bytes:
+    """Decrypts `given`, which was encrypted with a domain key (a key that encrypts stored key material).
 
     Raises ciphertext.InvalidBlobError if that key was destroyed, or if the data or `context` is wrong.
     """
@@ -271,7 +269,7 @@ def opened(domain: WrappingKeys, given: bytes, context: Mapping[str, str]) -> by
     return ciphertext.unseal(opens, given, context)
 
 
-def cipher(domain: WrappingKeys, key: KeyChanged, version: str) -> ciphertext.Key:
+def cipher(domain: DomainKeys, key: KeyChanged, version: str) -> ciphertext.Key:
     """Returns the cipher for a version of a symmetric key, from a cache if possible.
 
     Raises ciphertext.InvalidBlobError if the stored key material cannot be decrypted.
@@ -288,7 +286,7 @@ def cipher(domain: WrappingKeys, key: KeyChanged, version: str) -> ciphertext.Ke
 
 
 def epoch_of(wrapped: bytes) -> int:
-    """Returns the number (epoch) of the wrapping key that encrypted `wrapped`; 0 if the blob is invalid."""
+    """Returns the number (epoch) of the domain key that encrypted the key material `wrapped`; 0 for invalid data."""
     try:
         return int.from_bytes(ciphertext.parse(wrapped)[0].version_id, "big")
     except ciphertext.InvalidBlobError:
@@ -350,12 +348,12 @@ def id_of(secret: bytes, key_id: str, material: bytes) -> str:
 
 
 def waiting(key: KeyChanged) -> str:
-    """Returns the version that was imported for the next rotation, or an empty string."""
+    """Returns the version of imported key material that waits for the next rotation of `key`, or an empty string."""
     return next((version for version in key.version_facts if facts_of(key, version).waits), "")
 
 
 def is_whole(key: KeyChanged) -> bool:
-    """Returns whether all material that the key has ever used is present."""
+    """Returns whether a KMS key still has every version of key material that it has ever used."""
     return bool(key.versions) and all(
         version in key.versions or facts_of(key, version).waits for version in key.version_facts
     )

@@ -64,7 +64,7 @@ def _without_replica(primary: KeyChanged, region: str, now_ms: int) -> KeyChange
 
 
 def followed(replica: KeyChanged, primary: KeyChanged) -> KeyChanged:
-    """Returns the replica with the current values of everything that it shares with the primary key."""
+    """Returns the multi-Region key `replica`, updated with the properties and key material that `primary` shares."""
     external = primary.origin == key_store.EXTERNAL
     versions = {
         version: replica.versions.get(version) or primary.versions[version]
@@ -95,6 +95,6 @@ def followed(replica: KeyChanged, primary: KeyChanged) -> KeyChanged:
 
 
 def lacking(ring: KeyStore, primary: KeyChanged, version: str) -> list[str]:
-    """Returns the regions whose replicas do not have this version of the key material yet."""
+    """Returns the regions in which the replica of the key `primary` still lacks this version of the key material."""
     replicas = {region: ring.of(region).keys.get(primary.key_id) for region in primary.replica_regions}
     return [region for region, key in replicas.items() if key is not None and version not in key.versions]

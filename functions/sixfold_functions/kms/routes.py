@@ -27,7 +27,7 @@ from sixfold_functions.kms import aws_json, key_store, signed_requests
 from sixfold_functions.kms.audit import records
 from sixfold_functions.kms.authorization import Caller, KmsApiError
 from sixfold_functions.kms.client import KeyRequestClient, KmsError
-from sixfold_functions.kms.engine import AuthenticatedSession, KeyEngine, open_desk
+from sixfold_functions.kms.engine import AuthenticatedSession, KeyEngine, open_engine
 from sixfold_functions.kms.operations.table import OPERATIONS
 
 # Batching of call records: records that arrive during a publish are sent in the next batch.
@@ -126,19 +126,19 @@ class KeyService:
         return Service(aws_json.SERVICE, dict.fromkeys(OPERATIONS, self.answer))
 
     async def close(self) -> None:
-        """Stops receiving replies."""
+        """Stops listening for replies to the KMS requests that this gateway has sent over the bus."""
         if self._asker is not None:
             await self._asker.__aexit__(None, None, None)
 
     async def answer(self, call: Call) -> Mapping[str, Any]:
         """Performs a KMS API call and records it in the audit trail. Returns the response. Raises AwsError."""
-        desk = await self._process.resources.get(open_desk)
+        engine = await self._process.resources.get(open_engine)
         if OPERATIONS[call.operation].changes:
-            return await self._through_the_log(call, desk)
+            return await self._through_the_log(call, engine)
         caller: Caller | None = None
         try:
-            caller = _caller(call, desk)
-            outcome = await desk.answer(call.operation, call.parameters, _region(call), caller)
+            caller = _caller(call, engine)
+            outcome = await engine.answer(call.operation, call.parameters, _region(call), caller)
         except KmsApiError as refused:
             await self._record(call, caller, error=(refused.code, refused.message))
             raise AwsError(refused.code, refused.message) from refused
@@ -148,23 +148,23 @@ class KeyService:
         await self._record(call, caller, key_arn=outcome.arn, source_arn=outcome.source_arn)
         return outcome.result
 
-    async def _through_the_log(self, call: Call, desk: KeyEngine) -> Mapping[str, Any]:
+    async def _through_the_log(self, call: Call, engine: KeyEngine) -> Mapping[str, Any]:
         parameters = aws_json.encoded(call.operation, call.parameters)
         try:
             request = request_of(call.request_id, call.operation, _region(call), parameters)
-            answer = await self._ask(request, _party(call, desk), desk)
+            answer = await self._ask(request, _authenticated(call, engine), engine)
         except (KmsError, KmsApiError) as refused:
             raise AwsError(refused.code, refused.message) from refused
         return aws_json.outcome(call.operation, answer.result)
 
-    async def _ask(self, request: KeyRequested, party: AuthenticatedSession, desk: KeyEngine) -> KeyReplied:
-        """Sends a request to `kms.serve`. Returns its reply after this process has read the resulting changes.
+    async def _ask(self, request: KeyRequested, authenticated: AuthenticatedSession, engine: KeyEngine) -> KeyReplied:
+        """Sends `request` to the function `kms.serve`, and returns the reply.
 
-        Raises KmsError or KmsApiError.
+        Before it returns, this process reads the changes that the request made. Raises KmsError or KmsApiError.
         """
         asker = await self._listening()
-        answer = await asker.ask(desk.signed(request, party), party.secret)
-        await desk.catch_up(0.0)
+        answer = await asker.ask(engine.signed(request, authenticated), authenticated.secret)
+        await engine.catch_up(0.0)
         return answer
 
     async def _listening(self) -> KeyRequestClient:
@@ -228,15 +228,17 @@ def _region(call: Call) -> str:
     return call.region or key_store.REGION
 
 
-def _caller(call: Call, desk: KeyEngine) -> Caller:
-    """Returns the caller of a read operation. Raises KmsApiError."""
+def _caller(call: Call, engine: KeyEngine) -> Caller:
+    """Identifies who sent a read-only KMS API call. Raises KmsApiError."""
     session = None if call.principal is None else call.principal.session
     if isinstance(session, Session) and session.temporary:
-        return desk.known(session, call.source_ip, call.region, by_tls=call.by_tls)
-    return desk.caller_of(_party(call, desk))  # a user's session is a new object for each call and cannot be cached
+        return engine.known(session, call.source_ip, call.region, by_tls=call.by_tls)
+    return engine.caller_of(
+        _authenticated(call, engine)
+    )  # a user's session is a new object for each call and cannot be cached
 
 
-def _party(call: Call, desk: KeyEngine) -> AuthenticatedSession:
+def _authenticated(call: Call, engine: KeyEngine) -> AuthenticatedSession:
     """Returns the caller's session with its secret key. Raises KmsApiError if the caller cannot use KMS.
 
     The operator's credential has no session, so one is created for it.
@@ -245,11 +247,11 @@ def _party(call: Call, desk: KeyEngine) -> AuthenticatedSession:
     if principal is not None and isinstance(principal.session, Session):
         session = principal.session
     elif principal is not None and principal.kind == "operator":
-        session = desk.operator(principal.name).session
+        session = engine.operator(principal.name).session
     else:
         raise KmsApiError("AccessDeniedException", "This credential cannot be used for KMS; sign with an access key")
     # Include the properties of the call, because policies can use them as condition keys.
-    return desk.party_of(session.calling(call.source_ip, call.region, by_tls=call.by_tls))
+    return engine.with_secret(session.calling(call.source_ip, call.region, by_tls=call.by_tls))
 
 
 def routes(gateway: Gateway) -> Sequence[Route]:

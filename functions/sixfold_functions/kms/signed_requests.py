@@ -210,9 +210,9 @@ def check_request(request: KeyRequested) -> None:
 
 
 def sealed(request: KeyRequested, outcome: Outcome) -> bytes:
-    """Returns the plaintext in a result, encrypted for `request.recipient`; empty if the result has none.
+    """Encrypts the `Plaintext` of a KMS operation's result for the public key in `request.recipient`.
 
-    Raises KmsApiError.
+    Returns empty bytes if the result has no plaintext. Raises KmsApiError.
     """
     plaintext = outcome.result.get("Plaintext")
     if plaintext is None:

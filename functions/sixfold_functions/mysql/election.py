@@ -62,7 +62,7 @@ class Election:
         self.leader = leader.server if leader else ""
 
     def prefer(self, server: str) -> None:
-        """Applies a request for a switch-over to `server`."""
+        """Notes a request to make `server` the primary. For a limited time, it ranks first in the election."""
         self._preferred, self._preferred_until = server, self._now + PREFERENCE_REPORTS
 
     @property

@@ -55,12 +55,15 @@ class Routes:
         }
 
     def is_deposed(self, server: str) -> bool:
-        """Whether `server` is not the primary, or another one has taken over the volume."""
+        """Whether `server` is no longer valid as the primary: it has another role, or a newer writer has the volume."""
         report = self._reports[server][0] if server in self._reports else None
         return report is None or report.role != election.PRIMARY or report.epoch < self._epoch
 
     def targets(self, kind: Kind) -> dict[str, Address]:
-        """The servers for a new connection of `kind`. Reads go to the primary if no replica can take them."""
+        """Returns the servers that can accept a new connection of `kind`, with their addresses.
+
+        Connections for reading go to the primary if no replica is suitable.
+        """
         reports = [report for report, _ in self._reports.values()]
         chosen = [each for each in reports if not self.is_deposed(each.server)]
         if kind != "primary":
@@ -166,7 +169,7 @@ class Endpoint:
             raise
 
     async def _forward_to(self, client: _Side, kind: Kind, server: str, address: Address) -> bool:
-        """Forwards until either side closes. Returns False if the server cannot be reached."""
+        """Forwards data between `client` and `server` until one closes. Returns False if `server` is unreachable."""
         self._counts[server] += 1
         try:
             async with asyncio.timeout(CONNECT_S):

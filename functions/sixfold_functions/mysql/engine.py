@@ -1,4 +1,7 @@
-"""One unmodified `mariadbd`: its programs, its folder, its options, and the statements that give it a role."""
+"""Runs one unmodified MariaDB server (`mariadbd`).
+
+This covers its programs, its folder, its options, and the SQL statements that make it a primary or a replica.
+"""
 
 from __future__ import annotations
 
@@ -253,11 +256,11 @@ class Engine:
         return EngineError(f"{what}; see {self.folder / 'mariadb.log'}")
 
     async def connect(self) -> protocol.Connection:
-        """Returns a new connection of the operator."""
+        """Opens a connection to the MariaDB server as the user `sixfold`, who has all privileges."""
         return await protocol.connect(self.socket, OPERATOR, self._keys.password(OPERATOR))
 
     async def ended(self) -> None:
-        """Waits until the server ends. Then raises EngineError."""
+        """Waits until the MariaDB process exits, and then raises EngineError with its exit code."""
         assert self._process is not None
         raise self._failed(f"MariaDB ended with code {await self._process.wait()}")
 
@@ -307,7 +310,10 @@ class Engine:
         )
 
     async def applied(self) -> Gtid:
-        """Returns the last transaction of a replica. Raises EngineError if it has stopped following."""
+        """Returns the GTID of the last transaction that this replica has applied.
+
+        Raises EngineError if replication has stopped.
+        """
         (status,) = await self.admin.query("SHOW ALL SLAVES STATUS")
         for thread in ("SQL", "IO"):
             if status[f"Slave_{thread}_Running"] == "No":  # the error's text is left out: it may contain user data
@@ -329,7 +335,7 @@ class Engine:
         await self.admin.execute("STOP SLAVE", "RESET SLAVE ALL")
 
     async def _unblock(self) -> None:
-        """Closes the connections of all clients if replication waits for a lock. A reader can hold one for ever."""
+        """Closes the connections of all clients if replication waits for a lock, which a client could hold forever."""
         sessions = await self.admin.query("SELECT id, user, state FROM information_schema.processlist")
         is_blocked = any(each["user"] == "system user" and each["state"].endswith(" lock") for each in sessions)
         if is_blocked or await self.admin.query("SELECT 1 FROM information_schema.innodb_lock_waits LIMIT 1"):

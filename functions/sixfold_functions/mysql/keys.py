@@ -46,7 +46,7 @@ class Keys:
         return self.derive("password", user.encode())[:16].hex()
 
     def seal(self, purpose: str, plaintext: bytes) -> bytes:
-        """Encrypts `plaintext` with AES-GCM under a key of its own. The result is 32 bytes longer."""
+        """Encrypts `plaintext` with AES-GCM under a newly derived key. Encryption adds 32 bytes."""
         salt = os.urandom(SALT_BYTES)
         return salt + AESGCM(self.derive(purpose, salt)).encrypt(bytes(12), plaintext, None)
 
@@ -122,7 +122,10 @@ def memory_file(content: bytes) -> Iterator[int]:
 
 
 def provider(process: Process, origin: str) -> volumes.KeyProvider:
-    """Returns the object that gets the data key of the database `origin` from KMS, with the IAM role of volumes."""
+    """Returns the provider that gets the data key of the database `origin` from KMS.
+
+    It calls KMS with the same IAM role as volumes do.
+    """
     settings = volumes.key_settings(process.options, os.environ)
     return volumes.KeyProvider(process, settings, label=f"database {origin}", context={"database": origin})
 

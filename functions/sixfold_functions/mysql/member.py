@@ -71,7 +71,7 @@ class Feed:
         self._server = BinlogServer(log, keys.server_context([host, *names]), passwords, self._watch)
 
     async def run(self) -> None:
-        """Serves until cancelled."""
+        """Runs the binlog server, from which MariaDB replicates the volume's transactions, until cancelled."""
         with self.listener:
             await self._server.run(self.listener)
 
@@ -104,7 +104,10 @@ class Feed:
 
 
 class Member:
-    """The server `name` of `database`. Others reach it at `host`."""
+    """One server of a database, as a member of the group that elects the primary.
+
+    `name` is the server's name. The other servers reach it at `host`.
+    """
 
     def __init__(self, process: Process, database: DatabaseDefined, keys: Keys, name: str, host: str) -> None:
         self.process = process
@@ -183,7 +186,7 @@ class Member:
         return own is not None and own.role == role
 
     async def elected(self) -> None:
-        """Waits until this server wins the election. Its role is then `promoting`."""
+        """Waits until this server is elected as the database's primary. Its role is then `promoting`."""
         while True:
             await self._until(lambda: self._is_heard_as(self.report.role) and self.election.should_claim())
             role = self.report.role

@@ -79,7 +79,7 @@ SETTINGS = {
 
 
 class Check(msgspec.Struct, frozen=True):
-    """One requirement, and how the server meets it."""
+    """The result of checking one requirement that an external server must meet before Sixfold can protect it."""
 
     name: str
     state: Literal["ok", "warning", "failed"]
@@ -90,7 +90,7 @@ class Check(msgspec.Struct, frozen=True):
 
 
 def check(name: str, is_met: bool, found: str, why: str, mend: str, *, required: bool = True) -> Check:
-    """Returns a check that fails unless `is_met`, or only warns if it is not `required`."""
+    """Returns a `Check` with the state "ok" if `is_met`. Otherwise it is "failed", or "warning" if not `required`."""
     return Check(name, "ok" if is_met else "failed" if required else "warning", found, why, "" if is_met else mend)
 
 
@@ -152,7 +152,8 @@ def checks_of(state: State) -> list[Check]:
 async def read_state(server: protocol.Connection, *, is_privileged: bool = True) -> State:
     """Queries the settings and the replication status of `server`.
 
-    Pass `is_privileged=False` if the user may not list replicas. Then `has_recorder` is False in the result.
+    Pass `is_privileged=False` if the user may not list replicas. The result then says that Sixfold is not connected as
+    a replica (`has_recorder` is False).
     """
 
     async def has_recorder() -> bool:
@@ -273,7 +274,7 @@ def _some(names: list[str]) -> str:
 
 
 class Promise:
-    """Tracks the states of a server, and reports why an acknowledged commit could be lost. Does no I/O."""
+    """Watches the state of a database server, and reports why an acknowledged commit could be lost. Does no I/O."""
 
     def __init__(self) -> None:
         self._unwaited = "0"
@@ -327,9 +328,10 @@ async def answering() -> AsyncIterator[None]:
 
 
 async def read_log(log: Log, after: Gtid, last: Gtid) -> tuple[bytes, bool]:
-    """Reads the transactions in `log` after `after`, up to the end of the record in which `last` ends.
+    """Reads the transactions in `log` from the one that follows the GTID `after` to the GTID `last`.
 
-    Returns the last binlog event, and whether any transaction was a single statement, such as DDL.
+    Reading stops at the end of the record in which `last` ends. Returns the last binlog event, and whether any
+    transaction was a single statement, such as DDL.
     """
     event, has_statement, done = b"", False, asyncio.Event()
 
@@ -371,7 +373,10 @@ async def _last_event(server: protocol.Connection, after: Gtid, last: Gtid) -> b
 
 
 class Protector:
-    """Records the binlog of the MariaDB server `external` and monitors it, or waits as a standby until elected."""
+    """Copies the binlog of the MariaDB server `external` to a volume, and monitors that server.
+
+    It does so only after it has been elected. Until then it waits as a standby.
+    """
 
     def __init__(self, member: Member, external: ExternalPrimary) -> None:
         self._member = member
@@ -431,10 +436,11 @@ class Protector:
             await self._process.clock.sleep(LOOK_S if is_lasting else RETRY_S)
 
     async def _verify(self, recorder: Recorder) -> None:
-        """Raises PositionError unless the external server has the last durable transaction.
+        """Raises PositionError unless the external server has the last transaction that is durable in the volume.
 
-        If the log is empty, starts it at the server's position instead. A server that has lost transactions uses their
-        GTIDs again. So this compares the last event, which has the time, the position in the file and the XID.
+        If the volume's log is empty, it begins at the server's position instead. GTIDs alone prove nothing, because a
+        server that has lost transactions reuses their GTIDs. So this compares the transaction's last binlog event,
+        which has the time, the position in the file and the XID.
         """
         log, last, ours = self._member.log, recorder.gtid, b""
         self._problems = ["has not checked the server yet"]
@@ -462,7 +468,10 @@ class Protector:
         )
 
     async def _watch(self, recorder: Recorder) -> None:
-        """Checks the server each second. It connects after the recorder, which may need the last free connection."""
+        """Checks the database server each second, and reports its problems.
+
+        Connects only after `recorder` has connected, because `recorder` may need the server's last free connection.
+        """
         clock, promise, has_snapshot = self._process.clock, Promise(), False
         snapshots = volumes.Snapshots(self._process, self._member.log.volume)
         while True:

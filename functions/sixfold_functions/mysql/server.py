@@ -46,7 +46,10 @@ class Server:
         """Whether no commit waits, so that MariaDB may shut down in an orderly way."""
 
     async def serve(self) -> None:
-        """Runs MariaDB until it fails, hands over, or the process stops. Raises SixfoldError or OSError."""
+        """Runs MariaDB until it fails, it gives the primary role to another server, or this process stops.
+
+        Raises SixfoldError or OSError.
+        """
         self._has_no_commits = False
         try:
             await first(self._start(), self._stopping())

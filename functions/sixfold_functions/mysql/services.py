@@ -27,23 +27,23 @@ async def databases(bus: Bus, registry: TypeRegistry) -> Options:
 
 
 async def endpoints(bus: Bus, registry: TypeRegistry) -> Options:
-    """Lists the proxy processes to start, as their options: one for each database whose server is not external."""
+    """Returns the options of each proxy process to start: one for each database whose server Sixfold runs itself."""
     return [{"database": name} for name, each in (await topics.definitions(bus, registry)).items() if not each.external]
 
 
 async def subscribed(bus: Bus, registry: TypeRegistry) -> Options:
-    """Lists the `mysql.rows` processes to start, as their options: one for each database with subscribed tables."""
+    """Returns the options of the `mysql.rows` processes to start: one process per database with subscribed tables."""
     return [{"database": name} for name, each in (await topics.definitions(bus, registry)).items() if each.rows]
 
 
 async def servers(bus: Bus, registry: TypeRegistry) -> Options:
-    """Lists the server processes to start, as their options: one for each server of each database."""
+    """Returns the command-line options of each server process to start: one process per server of each database."""
     found = await topics.definitions(bus, registry)
     return [{"database": name, "server": server} for name, each in found.items() for server in each.servers]
 
 
 async def copies(bus: Bus, registry: TypeRegistry) -> Options:
-    """Lists the storage processes to start, as their options: one for each storage node of each database."""
+    """Returns the command-line options of each storage process to start: one per storage node of each database."""
     found: Options = []
     for name, each in (await topics.definitions(bus, registry)).items():
         from sixfold_functions.volume import client as volumes
@@ -62,7 +62,10 @@ async def run_storage(process: Process) -> None:
 
 
 async def unlocked(process: Process, run: Callable[[DatabaseDefined, Keys], Coroutine[Any, Any, None]]) -> None:
-    """Calls `run` with the database of the option `--database` and its keys. Waits for KMS until the process stops."""
+    """Unlocks the keys of the database that `--database` names, then calls `run` with the database and its keys.
+
+    Waits while KMS is unavailable. If the process is stopped meanwhile, `run` is not called.
+    """
     from sixfold_functions.mysql import keys
     from sixfold_functions.volume import client as volumes
 

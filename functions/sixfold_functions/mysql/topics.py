@@ -1,4 +1,4 @@
-"""Topics of MySQL databases, and the definitions and reports on them."""
+"""Declares the MySQL topics, and reads and writes the database definitions and status reports in them."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def is_volume(volume: str) -> bool:
 
 
 def schema_of(database: DatabaseDefined) -> str:
-    """The schema that is made for the user `admin`."""
+    """Returns the name of the MariaDB schema that Sixfold creates in `database` for the user `admin`."""
     return database.origin.replace("-", "_")
 
 

@@ -38,9 +38,9 @@ class Catalog(Documents):
             self.declarations.pop(key, None)
 
     def source_of(self, action: Action) -> tuple[str, str]:
-        """Returns the local repository and the branch that a source action takes.
+        """Returns the local repository and the branch from which a pipeline's source action gets its commit.
 
-        The repository is empty if the action does not take a commit, or if its remote repository is not connected.
+        The repository is empty if the action's source is not git, or if its remote repository is not connected.
         """
         given = action.configuration
         if action.provider not in GIT_PROVIDERS:

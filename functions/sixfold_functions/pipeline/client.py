@@ -67,7 +67,7 @@ class History:
         return [each for _, each in sorted(self._pipelines.items()) if each.defined]
 
     def pipeline(self, name: str) -> Pipeline:
-        """Returns the state of a pipeline. If there is no such pipeline, its `defined` is 0."""
+        """Returns the state of the pipeline `name`. For an unknown name, returns an empty state with `defined` = 0."""
         return self._pipelines.get(name) or Pipeline(name=name)
 
     def execution(self, pipeline: str, execution: str) -> Execution | None:
@@ -101,7 +101,7 @@ async def _open_history(process: Process) -> History:
 
 
 async def history(process: Process, *, age_s_max: float = 0.0) -> History:
-    """Returns the history. It is up to date, or at most `age_s_max` seconds old. Raises BusError."""
+    """Returns the history of pipeline executions, at most `age_s_max` seconds out of date. Raises BusError."""
     found = await process.resources.get(_open_history)
     await found.view.catch_up(age_s_max=age_s_max)
     return found
@@ -125,9 +125,10 @@ async def _open_requests(process: Process) -> _Requests:
 async def send(
     process: Process, request: PipelineDefined | PipelineTriggered | PipelineSignalled | ActionReported
 ) -> History:
-    """Sends a request, and waits until the catalog and the returned history show its effect.
+    """Sends a request to a pipeline, and waits until its effect is visible. Returns the history of executions.
 
-    Raises RefusedError, or NotAnsweredError after `ANSWER_S`.
+    The pipeline catalog also shows the effect by then. Raises RefusedError, or NotAnsweredError after `ANSWER_S`
+    seconds.
     """
     deadline_s = process.clock.monotonic() + ANSWER_S
     late = NotAnsweredError(

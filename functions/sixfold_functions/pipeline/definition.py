@@ -1,6 +1,6 @@
-"""Translates `pipeline.yaml` into a declaration. Errors name the file and line.
+"""Translates `pipeline.yaml` into a CodePipeline pipeline declaration. Errors name the file and line.
 
-The grammar is in docs/services/pipelines.md. Its words are CodePipeline's and CodeBuild's.
+The grammar is in docs/services/pipelines.md. It uses the terms of CodePipeline and CodeBuild.
 """
 
 from __future__ import annotations
@@ -318,7 +318,10 @@ class _StageReader:
         return {name: self._resolvable(each) for name, each in _mapping(value, key).items()}
 
     def _resolvable(self, value: Value) -> str:
-        """Returns a text. Raises DocumentError if a `#{…}` in it names an unknown namespace or pipeline variable."""
+        """Returns `value` as text, after checking its variable references (`#{namespace.name}`).
+
+        Raises DocumentError if one names an unknown namespace or pipeline variable.
+        """
         text = _text(value)
         for namespace, name in REFERENCE.findall(text):
             if namespace not in self._namespaces:

@@ -101,9 +101,10 @@ def diagram() -> str:
 
 
 class Machine:
-    """The state machine of one pipeline, for one event. It changes the state in place and collects new events.
+    """The state machine of one pipeline. An instance handles one event.
 
-    `executions` has the active executions, and those that `requests.needed` names.
+    It changes the state in place and collects new events. `executions` has the active executions, and any others that
+    the event may need (see `requests.needed`).
     """
 
     def __init__(
@@ -120,7 +121,7 @@ class Machine:
         self._work_bytes = 0
 
     def settle(self) -> None:
-        """Makes all transitions that are due, and starts the runs that they lead to."""
+        """Advances all active executions as far as possible, and starts the actions and rules that are then due."""
         moved = True
         while moved:
             moved = False
@@ -242,9 +243,10 @@ class Machine:
         return None if any(each.status == IN_PROGRESS for each in execution.runs) else Cause.DRAINED
 
     def _check(self, execution: Execution, kind: str) -> str | None:
-        """Runs the rules of the current stage's conditions of one `kind`, for example those before entry.
+        """Checks the conditions of the execution's current stage. `kind` selects them, for example those before entry.
 
-        Returns None while they run, and "" if all pass. If a rule fails, returns the `result` of its condition.
+        Returns None while their rules still run, and "" if all rules pass. If a rule fails, returns the field `result`
+        of that rule's condition.
         """
         stage = execution.stage
         states, conditions = execution.stages[stage.name].conditions, stage.conditions(kind).conditions
@@ -299,7 +301,7 @@ class Machine:
     # Runs.
 
     def _runs(self, execution: Execution, kind: str, actions: list[Action]) -> list[Run]:
-        """Returns the current runs of actions or rules. Starts those that have none."""
+        """Returns the current run of each action or rule in `actions`. Starts a run for each that has none yet."""
         known = execution.current(execution.stage.name, kind)
         return [known.get(each.name) or self._start(execution, kind, each) for each in actions]
 
@@ -352,14 +354,17 @@ class Machine:
         return run
 
     def end(self, execution: Execution, run: Run, status: str, summary: str) -> None:
-        """Ends a run."""
+        """Ends the run of an action or rule with `status` and `summary`, cancels its timer, and announces the end."""
         run.status, run.summary = status, summary[:SUMMARY_CHARS_MAX]
         run.changed_at_ms = execution.changed_at_ms = self.now_ms
         self.timers[run.id] = None
         self._announce(execution, run.stage, run)
 
     def interrupt(self, execution: Execution, run: Run, status: str, reason: str) -> None:
-        """Ends a run whose work may still go on. A deployment is stopped; a build stops when it sees the status."""
+        """Ends `run`, a pipeline action or rule that may still be working, with `status`.
+
+        If it is a deployment, this requests its stop. A build stops by itself when it sees the status.
+        """
         self.end(execution, run, status, reason)
         if execution.action_of(run).provider == "CodeDeploy":
             application, group = (
@@ -371,7 +376,7 @@ class Machine:
             )
 
     def abandon(self, execution: Execution, reason: str) -> None:
-        """Interrupts all runs of an execution that are in progress."""
+        """Interrupts all actions and rules of a pipeline execution that are still in progress."""
         for run in execution.runs:
             if run.status == IN_PROGRESS:
                 self.interrupt(execution, run, ABANDONED, reason)
@@ -401,7 +406,10 @@ class Machine:
             self.post_status(execution)
 
     def post_status(self, execution: Execution) -> None:
-        """Publishes the status of the execution's commit. It stays pending while another execution runs for it."""
+        """Publishes the execution's status as the commit status of the git commit that started it.
+
+        The commit status stays pending while another execution runs for the same commit.
+        """
         origin = execution.origin
         if origin is None or execution.rollback_to:
             return
@@ -458,7 +466,7 @@ def discard(execution: Execution, mode: str) -> None:
 
 
 def size_of(value: object) -> int:
-    """Returns the size of `value` in an event, in bytes. It is stored as JSON in a string, so quotes are escaped."""
+    """Returns how many bytes `value` takes in an event, where it is stored as JSON text with escaped quotes."""
     return len(msgspec.json.encode(msgspec.json.encode(value).decode()))
 
 

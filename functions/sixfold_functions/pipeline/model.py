@@ -34,7 +34,7 @@ def derived_id(*parts: object) -> str:
 
 
 class _Declared(msgspec.Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):
-    """A part of a declaration. Its JSON has CodePipeline's names."""
+    """Base class for the parts of a pipeline's definition. In JSON, their fields have AWS CodePipeline's names."""
 
 
 class TypeId(_Declared, frozen=True, kw_only=True, omit_defaults=False):
@@ -63,7 +63,7 @@ class EnvironmentVariable(_Declared, frozen=True, kw_only=True):
 
 
 class BuildOptions(_Declared, frozen=True, kw_only=True):
-    """Settings of a build that CodePipeline's declaration has no member for."""
+    """Settings of a build that exist only in Sixfold, not in CodePipeline's pipeline declaration."""
 
     image: str = ""
     """Container image; empty for the sandbox."""
@@ -99,12 +99,12 @@ class Action(_Declared, frozen=True, kw_only=True, omit_defaults=False):
 
     @property
     def provider(self) -> str:
-        """The provider if Sixfold carries out the action itself; empty for a custom action."""
+        """The name of the built-in provider that performs this action; empty for a custom action."""
         return "" if self.action_type_id.owner == "Custom" else self.action_type_id.provider
 
 
 class Rule(_Declared, frozen=True, kw_only=True):
-    """A check in a condition."""
+    """One check in a condition of a pipeline stage. It runs in the same way as an action."""
 
     name: str
     rule_type_id: TypeId
@@ -146,7 +146,7 @@ class Stage(_Declared, frozen=True, kw_only=True):
     on_failure: Conditions | None = None
 
     def conditions(self, kind: str) -> Conditions:
-        """Returns the conditions of a kind; empty ones if the stage has none."""
+        """Returns the stage's conditions of `kind`: before entry, on success or on failure. Empty if it has none."""
         found = {BEFORE_ENTRY: self.before_entry, ON_SUCCESS: self.on_success, ON_FAILURE: self.on_failure}[kind]
         return found or Conditions()
 
@@ -157,7 +157,10 @@ class Stage(_Declared, frozen=True, kw_only=True):
         return any("ROLLBACK" in (kind.result, *(each.result for each in kind.conditions)) for kind in declared)
 
     def steps(self, kind: str) -> list[Action]:
-        """Returns the stage's actions if `kind` is `ACTION`, otherwise the rules of its conditions of that kind."""
+        """Returns the stage's actions if `kind` is `ACTION`.
+
+        For a kind of condition, such as `BEFORE_ENTRY`, returns the rules of those conditions as actions.
+        """
         if kind == ACTION:
             return self.actions
         return [rule.as_action() for each in self.conditions(kind).conditions for rule in each.rules]
@@ -182,7 +185,7 @@ class Filter(_Declared, frozen=True, kw_only=True):
 
 
 class GitConfiguration(_Declared, frozen=True, kw_only=True):
-    """The filters of a source action. The pipeline starts if one of them matches."""
+    """The filters for the pushes and pull requests of one source action. A match with any starts the pipeline."""
 
     source_action_name: str
     push: list[Filter] = []
@@ -205,7 +208,7 @@ class Variable(_Declared, frozen=True, kw_only=True):
 
 
 class Declaration(_Declared, frozen=True, kw_only=True, omit_defaults=False):
-    """A pipeline's structure."""
+    """The definition of a pipeline: its name, stages, variables and triggers."""
 
     name: str
     stages: list[Stage]
@@ -229,7 +232,10 @@ class Declaration(_Declared, frozen=True, kw_only=True, omit_defaults=False):
 
 
 class Phase(enum.Enum):
-    """Where an execution is in its current stage, or how it has ended. `execution.TRANSITIONS` connects them."""
+    """The progress of a pipeline execution in its current stage, or how the execution has ended.
+
+    `execution.TRANSITIONS` lists the allowed changes from one phase to another.
+    """
 
     WAITING = "Waiting"
     ENTERING = "Entering"
@@ -297,7 +303,7 @@ class StageRun(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 class Execution(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """One pass through a pipeline."""
+    """One run of a pipeline through its stages."""
 
     pipeline: str
     id: str
@@ -342,10 +348,10 @@ class Execution(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     @property
     def series(self) -> str:
-        """The branch or pull request whose executions a rollback may go back to. All tags count as one group.
+        """The branch or pull request of this execution. A rollback may return only to an execution of the same one.
 
-        Each ref has its own `pipeline.yaml`, in which a stage of the same name may do something else. Empty for a
-        pipeline that was created through the API.
+        The reason: each ref has its own `pipeline.yaml`, in which a stage of the same name may do something else. All
+        tags share the value `refs/tags`. The value is empty for a pipeline that was created through the API.
         """
         if not self.in_file:
             return ""
@@ -357,15 +363,15 @@ class Execution(msgspec.Struct, kw_only=True, omit_defaults=True):
         return self.declaration.stages[self.position]
 
     def run(self, run_id: str) -> Run | None:
-        """Returns the run with this id, or None."""
+        """Returns the run of an action or a rule that has the id `run_id`, or None."""
         return next((each for each in self.runs if each.id == run_id), None)
 
     def current(self, stage: str, kind: str = ACTION) -> dict[str, Run]:
-        """Returns the runs of a stage that no retry has discarded, by the name of their action or rule."""
+        """Returns the runs of a stage's actions or rules, by name. Runs that a retry has replaced are left out."""
         return {each.name: each for each in self.runs if (each.stage, each.kind, each.replaced) == (stage, kind, False)}
 
     def action_of(self, run: Run) -> Action:
-        """Returns the declared action or rule of a run."""
+        """Returns the definition of the action or rule that `run` executes."""
         stage = self.declaration.stage(run.stage)
         assert stage is not None, f"the declaration of {self.id} has no stage {run.stage}"
         return next(each for each in stage.steps(run.kind) if each.name == run.name)

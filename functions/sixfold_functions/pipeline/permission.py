@@ -1,9 +1,9 @@
-"""Decides what an action may do, by the role of its pipeline.
+"""Decides what a pipeline action may do, based on the IAM role of its pipeline.
 
-The role must trust `codepipeline.amazonaws.com`. Anybody who can push can name a role in `pipeline.yaml`, so there the
-role must also be limited to this pipeline (`aws:SourceArn`). Its trust policy can limit it to refs, with the condition
-key `codecommit:References`. Without a role, an action may do everything if an operator pushed or started the commit,
-and nothing otherwise.
+The role must trust `codepipeline.amazonaws.com`. A role that is named in `pipeline.yaml` must also be limited to this
+pipeline (`aws:SourceArn`), because anybody who can push can edit that file. The role's trust policy can limit it to
+certain refs, with the condition key `codecommit:References`. Without a role, an action may do everything if an operator
+pushed the commit or started its execution. Otherwise it may do nothing.
 
 Source: AWS CodePipeline User Guide, "Cross-service confused deputy prevention".
 """

@@ -60,7 +60,7 @@ class RefusalError(Exception):
 
 
 def needed(pipeline: Pipeline, request: Request) -> list[str]:
-    """Returns the ids of the executions that `handle` may read. Some of them may not exist."""
+    """Returns the ids of the pipeline executions that must be loaded to handle `request`. Some may not exist."""
     named = [getattr(request, "execution", "")]
     if isinstance(request, PipelineSignalled):
         named += [pipeline.latest.get(request.stage, ""), request.option]
@@ -68,7 +68,10 @@ def needed(pipeline: Pipeline, request: Request) -> list[str]:
 
 
 def handle(machine: Machine, request: Request) -> None:
-    """Applies a request and all that follows from it. Raises RefusalError; the machine must then be discarded."""
+    """Applies a request to the state machine of a pipeline, then makes all transitions that are due.
+
+    Raises RefusalError if the request is refused. Do not use `machine` after that.
+    """
     if isinstance(request, PipelineDefined):
         _define(machine, request)
     elif isinstance(request, PipelineTriggered):
@@ -172,9 +175,9 @@ def _trigger(machine: Machine, request: PipelineTriggered) -> None:
 
 
 def _from_file(machine: Machine, request: PipelineTriggered) -> Declaration:
-    """Returns the declaration from the `pipeline.yaml` of the commit in `request`.
+    """Returns the pipeline's declaration from the file `pipeline.yaml` of the commit in `request`.
 
-    If a push starts an execution, this also becomes the pipeline's current declaration.
+    If a push starts an execution, this declaration also replaces the pipeline's current one.
     """
     old = machine.declaration
     new = Declaration(name=request.pipeline, stages=[]) if request.problem else _parsed(request.declaration)
@@ -238,9 +241,10 @@ def _check_stage(request: PipelineSignalled, declaration: Declaration) -> None:
 
 
 def _in_stage(machine: Machine, request: PipelineSignalled) -> Execution | None:
-    """Returns the execution that `request` names, if it is at the request's stage or has ended there.
+    """Returns the execution that `request` names, if its current or last stage is the one in the request.
 
-    Otherwise returns None, and also if the pipeline has changed or a newer execution has superseded this one.
+    Returns None in all other cases. Also returns None if the pipeline has changed or a newer execution has superseded
+    this one.
     """
     execution = machine.executions.get(request.execution)
     _check_stage(request, execution.declaration if execution else _declared(machine))

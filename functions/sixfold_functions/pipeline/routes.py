@@ -24,7 +24,7 @@ _AGE_S = 0.5
 
 
 def routes(gateway: Gateway) -> Sequence[Route]:
-    """Returns the routes, and adds the API."""
+    """Registers CodePipeline's API at the gateway. Returns the HTTP routes for logs, artifacts and webhooks."""
     service.register(gateway)
     path, people = "/pipelines/{pipeline}/runs/{run}/log", ("operator", "user", "role", "federated")
     log = Route(path=path, endpoint=_Logs(gateway).read, allow=people)

@@ -1,4 +1,6 @@
-"""Carries out the actions and rules that are neither builds nor jobs: sources, deployments, and three kinds of rules.
+"""Runs the pipeline actions and rules that are neither builds nor jobs.
+
+The actions fetch sources or start deployments. The rules check a variable, a deployment window or an alarm.
 
 Source of the configuration keys: AWS CodePipeline User Guide, "Action structure reference", "Rule structure reference".
 """
@@ -55,7 +57,7 @@ def report(work: Work, status: str, summary: str, **more: Any) -> ActionReported
 
 
 async def run(process: Process, work: Work) -> Outcome:
-    """Carries out a source action, a deployment or a rule.
+    """Runs one task of a pipeline: a source action, a deployment, or a rule of a stage's condition.
 
     A configuration or permission error is returned as a failure report. Raises BusError.
     """
@@ -81,7 +83,10 @@ def _setting(work: Work, key: str) -> str:
 
 
 async def _has_ended(process: Process, work: Work) -> bool:
-    """Returns whether the run is known to have ended, for example because its execution was stopped."""
+    """Returns whether the pipeline action or rule `work` is known to have ended.
+
+    For example, it ends when its pipeline execution is stopped.
+    """
     known = await client.history(process)
     execution = known.execution(work.pipeline, work.execution)
     if execution is None:  # its state may be published after this request

@@ -18,6 +18,6 @@ TOPICS = (
 
 
 async def ensure(bus: Bus) -> None:
-    """Creates the topics if the system has never been started on this bus."""
+    """Creates the topics of pipelines, unless `pipeline.status` already exists."""
     if "pipeline.status" not in await bus.topics():
         await bus.create_topics(TOPICS)

@@ -142,7 +142,10 @@ def matches(patterns: Patterns | None, name: str) -> bool:
 
 
 class _Matcher:
-    """Compares one change with filters. Asks git for the changed paths only if a filter needs them."""
+    """Checks whether a push or a pull request change matches the filters of a pipeline's trigger.
+
+    Asks git for the changed paths only if a filter needs them.
+    """
 
     def __init__(self, repositories: git.GitRepositories, change: Change) -> None:
         self._repositories = repositories
@@ -150,7 +153,7 @@ class _Matcher:
         self._paths: asyncio.Task[list[str] | None] | None = None
 
     async def why_not(self, filters: GitConfiguration) -> str:
-        """Returns why the change starts nothing; empty if a filter matches."""
+        """Returns why the push or pull request does not start the pipeline; empty if one of `filters` matches."""
         change = self._change
         if isinstance(change, PullRequestChanged):
             name = change.destination_ref.removeprefix("refs/heads/")
@@ -177,7 +180,10 @@ class _Matcher:
         return f"{what} started nothing; the pipeline starts with {describe(filters)}"
 
     async def _touches(self, patterns: Patterns) -> bool:
-        """Returns whether a changed path matches. True if that is not known: for a new branch, or very many paths."""
+        """Returns whether the push or pull request changes a path that matches `patterns`.
+
+        Also returns True if the changed paths are unknown: for a new branch, or if there are very many.
+        """
         change = self._change
         old, new = (
             (change.old, change.new) if isinstance(change, GitPushed) else (change.merge_base, change.source_commit)
@@ -195,7 +201,7 @@ class _Matcher:
 
 
 def describe(filters: GitConfiguration) -> str:
-    """Returns the filters in words."""
+    """Describes a pipeline's trigger filters as text for users, for example `pushes to main`."""
 
     def listed(patterns: Patterns | None, everything: str) -> str:
         patterns = patterns or Patterns()
@@ -228,8 +234,8 @@ async def start(
 ) -> PipelineTriggered:
     """Returns the request that starts a pipeline manually. Raises UsageError.
 
-    A pipeline from `pipeline.yaml` runs for `ref` (a branch, a tag or a commit). Without `ref`, it runs for the
-    revision of its action `source`, or else for the default branch. Its filters do not apply.
+    A pipeline from `pipeline.yaml` runs for `ref` (a branch, a tag or a commit), whatever its trigger filters say.
+    Without `ref`, it runs for `revisions["source"]`, or else for the default branch.
     """
     request = PipelineTriggered(
         pipeline=name,

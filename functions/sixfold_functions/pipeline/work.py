@@ -73,7 +73,7 @@ def of(execution: Execution, run: Run) -> Work:
 
 
 class _Resolver:
-    """Replaces each `#{namespace.variable}` in one action by its value."""
+    """Replaces each `#{namespace.variable}` in a pipeline action with the value of that variable."""
 
     def __init__(self, execution: Execution, earlier: list[Run]) -> None:
         self._own = execution.variables
@@ -133,7 +133,7 @@ def subject(origin: Origin) -> str:
 
 
 def outputs_of_source(action: Action, origin: Origin) -> tuple[dict[str, str], dict[str, Artifact]]:
-    """Returns the variables and the artifacts of a source action that takes a commit."""
+    """Returns the output variables and artifacts of a pipeline's source action for the git commit in `origin`."""
     branch, tag = (origin.ref.partition(prefix)[2] for prefix in ("refs/heads/", "refs/tags/"))
     variables = {
         "CommitId": origin.commit,

@@ -50,7 +50,7 @@ class Effect(enum.Enum):
 
 
 class Principal(NamedTuple):
-    """A principal that a statement names, or one of the names of the caller."""
+    """An identity, such as a user, a role or a service, as a policy statement names it or as a caller has it."""
 
     kind: str
     """`Federated` (name is an issuer), `AWS` (an ARN; for an account, that of its root) or `Service`."""
@@ -197,9 +197,9 @@ def malformed(number: int, message: str) -> MalformedPolicyError:
 
 
 def read_of_iam(text: str) -> Policy:
-    """Parses a permission policy or trust policy. Raises MalformedPolicyError.
+    """Parses an IAM permission policy or trust policy. Raises MalformedPolicyError.
 
-    In contrast to key policies, their length is limited, and each Sid must be unique and alphanumeric.
+    Unlike for a KMS key policy, the length is limited, and each Sid must be unique and alphanumeric.
     """
     if len(text) > DOCUMENT_CHARS_MAX:
         raise MalformedPolicyError(f"the policy has {len(text)} characters, expected at most {DOCUMENT_CHARS_MAX}")
@@ -479,7 +479,7 @@ def variable_names(text: str) -> list[str]:
 
 
 def as_wildcards(text: str) -> str:
-    """Replaces each variable in `text` by `?`."""
+    """Replaces each policy variable (`${…}`) in `text` by the wildcard `?`."""
     return _VARIABLE.sub("?", text)
 
 

@@ -47,7 +47,7 @@ def parse(text: str) -> Policy:
 
 
 def _named(statement: Statement) -> Statement:
-    """Replaces the ARNs of OIDC providers by the URLs of their issuers."""
+    """Returns `statement` with each OIDC provider named by its issuer URL instead of its ARN."""
     return statement._replace(
         principals=tuple(
             Principal("Federated", url_of(each.name)) if each.kind == "Federated" else each

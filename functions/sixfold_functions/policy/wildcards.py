@@ -24,7 +24,10 @@ class Part(NamedTuple):
 
 
 class Filled(str):
-    """A pattern in which some `*` and `?` are literal characters. Its string value is for display."""
+    """A wildcard pattern in which some `*` and `?` match only themselves.
+
+    Matching uses the attribute `parts`. The string itself is only for display.
+    """
 
     parts: tuple[Part, ...]
     """The parts between wildcards; empty if the pattern matches nothing."""

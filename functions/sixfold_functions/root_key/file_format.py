@@ -25,7 +25,7 @@ KEY_BYTES = 32
 class Root(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """The decrypted secrets of the root key file ("key set").
 
-    These are a master secret from which other keys are derived, and the keys that encrypt KMS key material.
+    These are a master secret from which other keys are derived, and the domain keys, which encrypt KMS key material.
     """
 
     id: str
@@ -46,7 +46,7 @@ class Root(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
     @property
     def epoch(self) -> int:
-        """The number of the key that currently encrypts KMS key material."""
+        """The number of the current domain key, which is the key that encrypts KMS key material."""
         return max(self.epochs)
 
     def derive(self, purpose: str) -> bytes:
@@ -60,7 +60,7 @@ class Root(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
         return [("id", self.id)]
 
 
-class WrappingKeys(NamedTuple):
+class DomainKeys(NamedTuple):
     """The keys that encrypt stored KMS key material: the current one, and others for decryption only.
 
     Messages and documentation call them domain keys.
@@ -78,11 +78,11 @@ class WrappingKeys(NamedTuple):
     """Cache of decrypted key versions, which is discarded together with the domain keys. None disables it."""
 
     def __repr__(self) -> str:
-        return f"WrappingKeys({self.root_id})"
+        return f"DomainKeys({self.root_id})"
 
 
 def new(entropy: Callable[[int], bytes]) -> Root:
-    """Creates the secrets of a new root key file: a master secret, and a first key for encrypting key material."""
+    """Creates the secrets of a new root key file: a master secret, and a first domain key to encrypt key material."""
     return Root(id=entropy(8).hex(), master=entropy(KEY_BYTES), epochs={1: entropy(KEY_BYTES)})
 
 
@@ -93,15 +93,15 @@ def begun(root: Root, entropy: Callable[[int], bytes]) -> Root:
 
 
 def prepared(root: Root, entropy: Callable[[int], bytes]) -> Root:
-    """Returns `root` with the next key for encrypting key material, which is stored but not used yet.
+    """Returns `root` with a next domain key, which is stored but not used yet. Domain keys encrypt KMS's key material.
 
-    Keeps that key if `root` already has one.
+    If `root` already has a next key, that key is kept.
     """
     return msgspec.structs.replace(root, next_key=root.next_key or entropy(KEY_BYTES))
 
 
 def without_old_epochs(root: Root) -> Root:
-    """Returns `root` without the older keys for encrypting key material. Only the current one stays."""
+    """Returns `root` without its older domain keys, which encrypt key material. Only the current one stays."""
     return msgspec.structs.replace(root, epochs={root.epoch: root.epochs[root.epoch]})
 
 

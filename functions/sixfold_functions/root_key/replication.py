@@ -1,4 +1,4 @@
-"""Copies the key set and the operator's credential from the home zone to the other zones.
+"""Copies the root key file's secrets (the key set) and the operator's credential from the home zone to other zones.
 
 A zone asks with a new X25519 key, and the home zone encrypts its reply for that key (HPKE, RFC 9180). Both messages are
 authenticated with the secret that the zones share. So a recorded exchange stays unreadable even for somebody who gets
@@ -129,9 +129,10 @@ def is_copy(data_dir: Path) -> bool:
 
 
 def request(data_dir: Path, secret: bytes, zone: str, now_ms: int) -> Request:
-    """Creates the request with which `zone` asks the home zone for its root key secrets.
+    """Creates the request with which `zone` asks for a copy of the secrets in the root key file.
 
-    Raises RootKeyError if the root key in `data_dir` cannot be opened.
+    The request goes to the home zone, which has the original. Raises RootKeyError if the root key in `data_dir` cannot
+    be opened.
     """
     fingerprint = _fingerprint(root_key.open_root(data_dir)) if is_copy(data_dir) else ""
     key = X25519PrivateKey.generate()
@@ -193,9 +194,10 @@ def _update(data_dir: Path, offered: _Reply) -> bool:
 
 
 def _follows(later: Root, earlier: Root) -> bool:
-    """Returns whether `later` is the same as `earlier` or a newer version of it.
+    """Returns whether the root key file `later` is the same as `earlier` or a newer version of it.
 
-    That is the case if `later` has the newest wrapping key of `earlier`, or has already destroyed that key.
+    That is the case if `later` has the newest domain key of `earlier`, or has already destroyed that key. Domain keys
+    encrypt stored key material.
     """
     newest, key = max(earlier.domain_keys.items())
     return later.id == earlier.id and (later.domain_keys.get(newest) == key or min(later.epochs) > newest)

@@ -215,7 +215,7 @@ def load(data_dir: Path) -> Document:
 
 
 def edit(data_dir: Path, change: Edit, opening: UnsealSecret | None = None) -> Clear:
-    """Replaces the content of the root key file by the result of `change`. Returns its unencrypted part.
+    """Replaces the content of the root key file by the result of `change`. Returns the file's unencrypted part.
 
     The file stays protected in the same way. A lock prevents changes by other processes. Raises RootKeyError.
     """

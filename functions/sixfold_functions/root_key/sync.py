@@ -1,4 +1,8 @@
-"""The exchange of `replication.py` over HTTP: the home zone's route, and the service `kms.sync` of the other zones."""
+"""Copies the root key secrets from the home zone to the other zones over HTTP.
+
+The home zone serves a route, and the service `kms.sync` of each other zone calls it. `replication.py` defines the
+messages.
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""Holds the keys that are derived from the root key in this process, or the error if it is not open.
+"""Holds the keys that this process derives from the root key, or the error if the root key is not available.
 
-On access, the vault checks three files for changes: the root key file, the unseal secret and the mark for a sealed
-system. This happens at most every `LOOK_S` seconds while it is open. A seal or a new epoch therefore takes effect
-within this time. Nothing is opened or derived again unless a file has changed, so a wrong passphrase does not cost an
-Argon2id computation per request.
+On access, the vault checks three files for changes: the root key file, the unseal secret, and the file that marks the
+system as sealed (locked). While the keys are available, it checks at most every `LOOK_S` seconds. Sealing the system or
+adding a domain key therefore takes effect within this time. Nothing is opened or derived again unless a file has
+changed, so a wrong passphrase does not cost an Argon2id computation per request.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold.process import Process
 from sixfold_functions.root_key import root_key, unseal_secrets
-from sixfold_functions.root_key.file_format import Root, WrappingKeys
+from sixfold_functions.root_key.file_format import DomainKeys, Root
 from sixfold_functions.root_key.seals.seal import UnsealSecret
 
 # Protection of the process memory. Source: prctl(2), getrlimit(2), ptrace(2).
@@ -62,7 +62,7 @@ class Opened(NamedTuple):
 
     root: Root
     session_keys: tuple[bytes, bytes]
-    domain: WrappingKeys
+    domain: DomainKeys
 
     def __repr__(self) -> str:
         return f"Opened({self.root.id})"
@@ -102,8 +102,8 @@ class Vault:
         """
         return self._now().session_keys
 
-    def domain(self) -> WrappingKeys:
-        """Returns the keys that encrypt KMS key material.
+    def domain(self) -> DomainKeys:
+        """Returns the domain keys, which encrypt KMS key material.
 
         Raises SealedError or RootKeyError if they are not available.
         """
@@ -126,7 +126,7 @@ class Vault:
         return self._opened
 
     def refresh(self) -> None:
-        """Opens the root key, or stores the error that later accesses raise."""
+        """Loads and decrypts the root key file. If that fails, stores the error, and later uses raise it."""
         first = not self._seen
         self._opened = root_key.SealedError("the root key is being opened")
         seen = self._look()
@@ -177,9 +177,7 @@ class Vault:
 
 def _derived(opened: Root) -> Opened:
     older = {epoch: key for epoch, key in opened.domain_keys.items() if epoch != opened.epoch}
-    domain = WrappingKeys(
-        opened.epochs[opened.epoch], opened.id, opened.epoch, older, opened.derive("material ids"), {}
-    )
+    domain = DomainKeys(opened.epochs[opened.epoch], opened.id, opened.epoch, older, opened.derive("material ids"), {})
     return Opened(opened, (opened.derive("sts"), opened.derive("session")), domain)
 
 

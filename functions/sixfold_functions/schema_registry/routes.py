@@ -459,5 +459,5 @@ class Store:
                 # Another gateway has changed the subject in the meantime, so decide again with the new state.
 
     async def close(self) -> None:
-        """Stops reading the topic."""
+        """Stops reading the topic in which the registry stores its schemas."""
         await self._follower.close()

@@ -150,7 +150,7 @@ class RegisterRequest(NamedTuple):
 
 
 class Decision(NamedTuple):
-    """Events to write, and the answer for the client once they are durable."""
+    """The outcome of a request to the registry: the events to store, and the answer to send afterwards."""
 
     events: tuple[Event, ...]
     answer: Any
@@ -248,7 +248,7 @@ def find(state: State, subject: str, sent: RegisterRequest, *, deleted: bool = F
 
 
 def registered(state: State, version: SubjectVersion) -> dict[str, Any]:
-    """Returns the response to the registration of a schema that `version` already has."""
+    """Returns the API response for a request to register a schema that is already registered as `version`."""
     return {"id": version.schema_id, "version": version.version, "guid": state.schemas[version.schema_id].guid}
 
 
@@ -358,7 +358,7 @@ def set_level(state: State, subject: str, level: object, now_ms: int) -> Decisio
 
 
 def unset_level(state: State, subject: str, now_ms: int) -> Decision:
-    """Removes the compatibility level of a subject, or resets the global one. The answer is the old level."""
+    """Removes the compatibility level of a subject, or resets the global level. The API response has the old level."""
     own = own_setting(state, subject, "compatibility")
     if subject != GLOBAL and not own:
         raise errors.no_compatibility(subject)
@@ -382,7 +382,7 @@ def set_mode(state: State, subject: str, mode: object, now_ms: int, *, force: bo
 
 
 def unset_mode(state: State, subject: str, now_ms: int) -> Decision:
-    """Removes the mode of a subject, or resets the global one. The answer is the old mode."""
+    """Removes the mode of a subject, or resets the global mode. The response to the client contains the old mode."""
     own = own_setting(state, subject, "mode")
     if subject != GLOBAL and not own:
         raise errors.no_mode(subject)

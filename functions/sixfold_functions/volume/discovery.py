@@ -43,9 +43,9 @@ class MembershipView:
         """Nodes that have acknowledged anything to a writer."""
 
     def hear(self, record: Record) -> VolumeMembersAnnounced | VolumeReplaceRequested | None:
-        """Applies a record of the membership topic.
+        """Updates the known storage nodes of the volume from one record of the membership topic.
 
-        Returns its event if it is an announcement or a request for this volume, else None.
+        Returns the event if it announces this volume's members or asks to replace one of them; otherwise None.
         """
         event = topics.decoded(self._registry, record)
         if isinstance(event, VolumeMembersAnnounced) and event.volume == self._volume:
@@ -139,9 +139,9 @@ class Listener:
 
 
 def named(names: Iterable[str], places: placement.Places) -> list[str]:
-    """Names of the nodes that `names` selects from `places`, without duplicates.
+    """Returns the names of the storage nodes in `places` that `names` selects, without duplicates.
 
-    Each name is a node, a zone or `all`. Raises UsageError for any other name.
+    Each item of `names` is a node, a zone or `all`. Raises UsageError for anything else.
     """
     copies: dict[str, None] = {}
     for name in names:

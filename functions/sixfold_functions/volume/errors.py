@@ -1,4 +1,4 @@
-"""Errors of volumes for their clients."""
+"""The errors that the clients of a volume can get."""
 
 from __future__ import annotations
 

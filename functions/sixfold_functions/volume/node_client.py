@@ -198,7 +198,8 @@ class NodeClient:
     async def read_one(self, lsn: int, *, epoch: int, durable_lsn: int) -> bytes | None:
         """Returns the durable record at `lsn` from the first node that sends it; None if the nodes have deleted it.
 
-        `durable_lsn` is durable in `epoch`. Raises NodeUnavailableError if no node that replies has the record yet.
+        The caller must know that all records up to `durable_lsn` are durable in `epoch`. Raises NodeUnavailableError if
+        no node that replies has the record yet.
         """
         asked = [
             asyncio.ensure_future(self.ask(copy, from_lsn=lsn, count=1, epoch=epoch, durable_lsn=durable_lsn))
@@ -275,9 +276,9 @@ class ReadAhead:
         self._turn = 0
 
     async def next(self, lsn: int) -> Part | None:
-        """Returns the next reply, with batches from `lsn` on; None if no node has them.
+        """Returns the next reply of a storage node, with batches from `lsn` on; None if no node has them.
 
-        Errors of the read function that was passed to the constructor are raised here.
+        If the request for this reply failed, raises its error.
         """
         while self._questions and not (self._aligned and self._questions[0].last_lsn >= lsn):
             self._questions.popleft().answer.cancel()

@@ -99,9 +99,10 @@ async def quarantine(
 
 
 async def _counting(process: Process, volume: str, copy: str) -> list[str]:
-    """Returns the names of the nodes other than `copy` that reply and count for the quorum.
+    """Returns the names of the storage nodes, except `copy`, that reply and may be part of a quorum.
 
-    While a node is being replaced, two sets of nodes count. Then the result is from the set with fewer such nodes.
+    While a node is being replaced, the volume has an old and a new set of nodes. The result then comes from the set in
+    which fewer such nodes were found.
     """
     counting: list[str] = []
     reader = NodeClient(process.require_bus(), registry=process.registry, clock=process.clock, volume=volume)

@@ -197,9 +197,10 @@ class Snapshots:
 
     @contextlib.asynccontextmanager
     async def replica(self, *, load: Load, apply: Apply, name: str = "") -> AsyncIterator[VolumeReplica]:
-        """Runs a replica that begins at the newest snapshot: `load` gets its bytes, then `apply` the records after it.
+        """Runs a read replica of the volume that starts from the newest snapshot.
 
-        Without a snapshot, `load` is not called and `apply` gets all records.
+        `load` is called with the snapshot's bytes, and then `apply` with the records after the snapshot. Without a
+        snapshot, `load` is not called and `apply` gets all records.
         """
         process, start_lsn = self._process, 0
         for newest in (await self.all())[-1:]:
@@ -229,9 +230,9 @@ class Window(NamedTuple):
 
 
 class Backup(Snapshots):
-    """Client of a volume's whole backup.
+    """Client for the backup of a volume.
 
-    In addition to snapshots, it reads the log, and restores or clones the volume.
+    It stores and reads snapshots, reads the backed-up log, and restores or clones the volume.
     """
 
     async def _unlocked(self) -> archive.Archive:

@@ -122,7 +122,7 @@ class StatusReports(NamedTuple):
 
 
 def newest_of(answers: Iterable[VolumeReadReplied], announced: Membership) -> Membership:
-    """The newest membership that a node has stored or a writer has announced."""
+    """Returns the newest membership (set of storage nodes): `announced`, or one in the nodes' `answers`."""
     stored = [of_event(answer.membership) for answer in answers if answer.membership is not None]
     return max([announced, *stored], key=lambda each: each.key)
 

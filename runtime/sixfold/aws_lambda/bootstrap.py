@@ -131,7 +131,7 @@ class LambdaContext:
     """The context of a call, with Lambda's names."""
 
     def __init__(self, call: Mapping[str, Any]) -> None:
-        """`call` comes from `execution_environment.py`; other values come from environment variables."""
+        """Builds the `context` argument of a Lambda handler from the invocation `call` and environment variables."""
         self.function_name = os.environ["AWS_LAMBDA_FUNCTION_NAME"]
         self.function_version = os.environ["AWS_LAMBDA_FUNCTION_VERSION"]
         self.memory_limit_in_mb = os.environ["AWS_LAMBDA_FUNCTION_MEMORY_SIZE"]

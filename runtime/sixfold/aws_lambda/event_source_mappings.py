@@ -171,7 +171,7 @@ class EventSourceMappingRunner:
 
 
 class _Running:
-    """The worker of one mapping."""
+    """Runs the worker that passes records to a Lambda function for one event source mapping."""
 
     def __init__(
         self, mapping: EventSourceMappingChanged, made: LambdaFunction, process: Process, limits: WorkerSettings

@@ -76,7 +76,7 @@ def partition_name(record: Record) -> str:
 
 
 def bootstrap_servers(bus_url: str) -> str:
-    """The value of `bootstrapServers` in the event: the cluster's addresses, or `embedded:0`."""
+    """Returns `bootstrapServers` for a Lambda event: the Kafka cluster's addresses, or `embedded:0`."""
     scheme, _, rest = bus_url.partition(":")
     return rest.removeprefix("//") if scheme == "kafka" else f"{scheme}:0"
 
@@ -119,7 +119,7 @@ class BehindFailureError(errors.TemporaryError):
 
 
 def failures(answer: Any, records: Sequence[Record]) -> dict[int, errors.TemporaryError]:
-    """Returns the errors of the failed records, by their index in the batch.
+    """Reads a Lambda handler's partial batch response. Returns an error for each failed record, by its batch index.
 
     Raises MalformedAnswerError if the response is invalid.
     """

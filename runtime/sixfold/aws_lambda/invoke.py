@@ -1,7 +1,7 @@
 """Invokes a function with JSON, as Lambda's Invoke does, and returns its result and log.
 
-A Lambda handler gets the JSON unchanged. A typed function gets the event in the JSON. The ids of its emitted events are
-derived from the request id, so that consumers detect a repeated call.
+A Lambda handler gets the JSON unchanged. For a function with event classes, the JSON is decoded as an event. The ids of
+the events that it emits are derived from the request id, so that consumers detect a repeated call.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ BYTES_MAX = 4096
 
 
 class Tail:
-    """The last part of a call's log."""
+    """Keeps the last `BYTES_MAX` bytes of the log of one Lambda invocation."""
 
     def __init__(self) -> None:
         self._lines: deque[bytes] = deque()
@@ -157,7 +157,10 @@ class PayloadError(errors.UsageError):
 
 
 class NotInvocableError(errors.UsageError):
-    """The function has tables. They belong to partitions, so writes of a direct call would be lost."""
+    """A function with tables cannot be invoked directly.
+
+    Tables belong to partitions. A direct call has no partition, so its writes would be lost.
+    """
 
 
 class Outcome(NamedTuple):
@@ -177,7 +180,10 @@ class Outcome(NamedTuple):
 
 
 def check(function: AnyFunction, payload: bytes, process: Process, request_id: str) -> None:
-    """Checks a call without executing it. Raises PayloadError and NotInvocableError, as `call` does."""
+    """Checks that `function` can be invoked with `payload`, but does not invoke it.
+
+    Raises PayloadError or NotInvocableError.
+    """
     if isinstance(function, LambdaFunction):
         _json(payload)
         return
@@ -194,7 +200,7 @@ def check(function: AnyFunction, payload: bytes, process: Process, request_id: s
 async def call(
     function: AnyFunction, payload: bytes, *, process: Process, request_id: str, client_context: Any = None
 ) -> Outcome:
-    """Calls the function.
+    """Runs `function` with `payload` for a Lambda Invoke request. Returns the outcome, which includes the log.
 
     Raises PayloadError and NotInvocableError. Errors of the handler are part of the outcome.
     """
@@ -277,7 +283,10 @@ async def shown(function: LambdaFunction, payload: bytes, process: Process) -> i
 
 
 def _as_returned(body: bytes) -> Any:
-    """Returns the body as raw JSON, or as text if it is not valid JSON. It is not decoded: `msgspec` rejects NaN."""
+    """Prepares a function's response body for use inside JSON: unchanged if it is valid JSON, else as text.
+
+    Valid JSON is not decoded, because `msgspec` rejects NaN.
+    """
     try:
         json.loads(body)
     except ValueError:
@@ -346,7 +355,7 @@ class FinalInvocationError(errors.PermanentError):
 
 
 def invoker(functions: Iterable[AnyFunction]) -> Function[Any, Any]:
-    """Creates the function that executes asynchronous invocations of `functions`."""
+    """Creates the internal Sixfold function that calls one of `functions` for each asynchronous Lambda invocation."""
     known = {each.name: each for each in functions}
     declare: Callable[[Any], Function[Any, Any]] = function(
         on=FunctionInvocationRequested,

@@ -7,7 +7,7 @@ from sixfold.gateway import Gateway, Route
 
 
 def routes(gateway: Gateway) -> list[Route]:
-    """Creates the routes for the gateway's functions."""
+    """Creates the HTTP routes of AWS Lambda's API for the functions that the gateway knows."""
     functions = gateway.functions
     return [
         *api.invoke_routes(gateway, functions),

@@ -131,7 +131,7 @@ def stored_records(data_dir: Path, topic: str) -> Generator[Record, None, None]:
 
 
 def log_has_owner(data_dir: Path) -> bool:
-    """Whether a process serves the embedded log. Otherwise the next one that opens the bus becomes its owner."""
+    """Whether a process owns and serves the embedded log. If not, the next process to open the bus will own it."""
     from sixfold.bus import embedded
 
     if not os.path.isdir(data_dir / "bus"):

@@ -98,8 +98,9 @@ class Channel(Protocol):
         Use it only for records that replace the earlier ones of this channel, such as a current position. If the
         connection breaks, only the last record is sent again; earlier ones may be lost. Rejections are logged.
 
-        A channel that writes may receive the record before it is in the log, with offset -1. It may then
-        receive the same or an earlier record again. Other readers get the last record within a fraction of a second.
+        A channel that reads the partition and also writes may get the record early, before it is in the log, with
+        offset -1. It may then get the same or an earlier record again. Other readers get the last record within a
+        fraction of a second.
         """
 
 
@@ -346,7 +347,7 @@ class Consumer(Protocol):
 
     @property
     def standby_lag(self) -> int | None:
-        """Returns how many state rows this member's standby replicas are behind, at most.
+        """Returns the largest lag of this consumer's standby replicas, in table rows.
 
         Standby replicas are local copies of the tables that other members own. The number is from the last check, a few
         seconds ago. It is None without standby replicas, on the embedded bus, and before the first check after an
@@ -440,9 +441,10 @@ class Bus(Protocol):
         """
 
     async def sample_rows(self, group: str, table: str, partition: int, rows_max: int) -> list[tuple[bytes, bytes]]:
-        """Returns up to `rows_max` committed rows of a table's partition, sorted by key. It disturbs no member.
+        """Returns up to `rows_max` committed rows of a table's partition, sorted by key.
 
-        It reads a limited amount: on the embedded bus the first rows, on Kafka those that were written last.
+        The consumers of `group` are not affected. Only a limited amount is read: on the embedded bus the first rows, on
+        Kafka the rows that were written last.
         """
 
     async def committed(self, group: str) -> dict[TopicPartition, int]:

@@ -32,10 +32,10 @@ Range = tuple[int, int]
 
 
 def encode(position: int, finished: Iterable[Range]) -> str:
-    """Encodes the offset ranges that are finished above the committed offset `position`, as text for its metadata.
+    """Encodes which offsets above the committed offset `position` are already finished, as commit metadata.
 
-    The ranges must ascend. The text is `gaps:` and base64url of LEB128 numbers, which count unfinished and finished
-    offsets in turn. It is empty if there are no ranges.
+    The ranges in `finished` must ascend. The text is `gaps:`, followed by LEB128 numbers in base64url. The numbers are
+    the lengths of unfinished and finished ranges in turn. The text is empty if there are no ranges.
     """
     data = bytearray()
     last = position
@@ -49,9 +49,9 @@ def encode(position: int, finished: Iterable[Range]) -> str:
 
 
 def encode_attempts(position: int, attempts: Mapping[int, int]) -> str:
-    """Encodes `attempts`, the number of failed attempts by offset.
+    """Encodes `attempts`, the number of failed attempts for each offset, as text to commit with an offset.
 
-    Empty if there are none from `position` on.
+    Offsets before `position` are left out. The text is empty if no offset remains.
     """
     data, last = bytearray(), position
     offsets = sorted(offset for offset in attempts if offset >= position)

@@ -91,7 +91,7 @@ def settle(
     offsets: Mapping[TopicPartition, int],
     notes: Mapping[TopicPartition, str],
 ) -> None:
-    """Checks rows, offsets and metadata of a commit.
+    """Validates the table rows, the offsets and the offsets' metadata (`notes`) that a consumer wants to commit.
 
     Raises RecordTooLargeError for a row that is too large.
     """
@@ -130,5 +130,5 @@ def above(rows: Rows, limit: int) -> int | None:
 
 
 def fits(spec: TopicSpec, partitions: int) -> bool:
-    """Whether a topic with this number of `partitions` matches its declaration."""
+    """Whether an existing topic with this number of `partitions` matches the declaration `spec`."""
     return partitions == spec.partitions or (spec.expandable and partitions > spec.partitions)

@@ -281,7 +281,7 @@ def settings(ctx: typer.Context) -> Settings:
 
 
 def known(ctx: typer.Context) -> capability.Catalog:
-    """The catalogue of the installed capabilities and of the functions in `--app`."""
+    """Returns the catalog of all functions, event types and topics: the installed ones and those of `--app`."""
     return catalog(settings(ctx))
 
 

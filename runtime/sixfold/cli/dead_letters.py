@@ -171,7 +171,7 @@ async def _function(ctx: typer.Context, opened: bus.Bus, name: str) -> AnyFuncti
 
 
 async def _check(letters: dead_letters.DeadLetters, name: str, numbers: set[int] | None) -> None:
-    """Raises UsageError for numbers that do not belong to an unhandled dead letter."""
+    """Raises UsageError unless each of `numbers` is the offset of an unhandled dead letter of the function `name`."""
     if numbers:
         missing = sorted(numbers - {each.number async for each in letters.letters()})
         if missing:

@@ -148,7 +148,7 @@ def functions(ctx: typer.Context, apps: base.AppOption = None, as_json: output.J
 
 
 async def reported(process: Process) -> dict[str, FunctionReport]:
-    """The functions that run on the bus, by name, as their processes report them."""
+    """Returns the latest metrics report of each running function, by function name."""
     opened, topic = process.require_bus(), ProcessMetricsReported.__event__.topic
     if topic not in await opened.topics() or not (await opened.offsets(TopicPartition(topic, 0))).end:
         return {}

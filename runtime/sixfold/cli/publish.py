@@ -109,7 +109,7 @@ class InputError(UsageError):
 
 
 class PublishError(SixfoldError):
-    """The bus failed during publishing. The message names the lines that are stored."""
+    """The bus failed during publishing. The message says which input lines were already published."""
 
 
 def publish(
@@ -332,7 +332,10 @@ def _again(record: bus.NewRecord) -> bus.NewRecord:
 
 
 class _Published:
-    """Prints the positions of stored events; for many events, a summary unless `as_json` is set."""
+    """Prints the partition and offset of each published event.
+
+    For many events it prints only a summary, unless `as_json` is set.
+    """
 
     def __init__(self, *, as_json: bool) -> None:
         self.count = 0
@@ -383,9 +386,9 @@ class _Published:
 
 
 async def _store(process: Process, ahead: list[Piece], pieces: AsyncIterator[Piece], published: _Published) -> None:
-    """Publishes the list of records in `ahead`, then the lists from `pieces`. Reports stored records to `published`.
+    """Publishes all input records, part by part, and reports the stored ones to `published`.
 
-    The message of an error says which input lines were stored.
+    `ahead` holds the first part, and `pieces` yields the rest. An error's message says which input lines were stored.
     """
     opened = process.require_bus()
     columns = (TextColumn("publishing"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())

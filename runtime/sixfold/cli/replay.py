@@ -200,7 +200,7 @@ def drawn(found: Sequence[local_replay.Difference]) -> list[Text]:
 
 
 def one(difference: local_replay.Difference) -> Text:
-    """Formats a difference of a replay: its position, then the expected (-) and the found (+) items."""
+    """Formats one difference that a replay found: its position, then the expected (-) and the actual (+) items."""
     text = Text(f"{difference.where or 'at the end'}", style="bold cyan")
     text.append(f" {difference.what}", style="bold")
     for sign, items, style in (("-", difference.expected, "red"), ("+", difference.found, "green")):

@@ -185,9 +185,9 @@ async def _both(
 
 
 def _before(cls: type[Event], folder: Path) -> _Named:
-    """Returns the frozen schema that the code of `cls` is compared with.
+    """Returns the schema saved by `sixfold schema freeze` with which the event class `cls` is compared.
 
-    It is the newest version in `folder` below the version of `cls`. Without one, it is the newest version in `folder`.
+    It is the newest version in `folder` that is older than `cls`. If there is none, it is the newest in `folder`.
     """
     declared = cls.__event__
     versions = sorted(int(path.stem[1:]) for path in (folder / declared.type).glob("v*.avsc"))

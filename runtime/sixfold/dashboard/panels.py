@@ -48,7 +48,7 @@ YOURS = "yours"
 
 
 class Entry(NamedTuple):
-    """A function with its state and its topics."""
+    """What the dashboard shows about one function: its status, topics and tables."""
 
     function: AnyFunction
     """The function. If it is known only from its process's report, this is a placeholder with its topics."""
@@ -356,7 +356,7 @@ async def _function_notices(view: View) -> list[Sequence[Cell]]:
 
 
 async def _log(view: View, processes: Sequence[str]) -> list[logs.Line]:
-    """Returns the last lines of those processes that log on this machine, newest first."""
+    """Returns the last log lines of `processes`, newest first. Skips processes without a log file on this machine."""
 
     def read() -> list[logs.Line]:
         paths = logs.paths(view.process.data_dir / logs.FOLDER)

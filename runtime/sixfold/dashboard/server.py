@@ -74,7 +74,7 @@ def _read(path: Path) -> _File:
 
 
 class _Click(msgspec.Struct):
-    """Body of `POST api/pages/<panel>`."""
+    """A user's click on a dashboard action, with optional text: the body of `POST api/pages/<panel>`."""
 
     action: str
     text: Annotated[str, msgspec.Meta(max_length=10_000)] = ""
@@ -273,7 +273,7 @@ def _caller(principal: Principal) -> str:
 
 
 def _prefix(principal: Principal, purpose: tokens.Purpose) -> str:
-    """Returns the prefix of the file names for a caller's revoked tokens."""
+    """Returns the prefix of the names of the files that mark a caller's dashboard tokens as revoked."""
     return f"{purpose}-{hashlib.sha256(_caller(principal).encode()).hexdigest()[:16]}-"
 
 

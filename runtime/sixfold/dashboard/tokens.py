@@ -22,7 +22,7 @@ _LABEL = b"sixfold dashboard v1\n"
 
 
 class Claims(msgspec.Struct, frozen=True, kw_only=True):
-    """The content of a token. `static/app.js` writes the same format."""
+    """The signed content of a dashboard token. `static/app.js` writes the same format."""
 
     purpose: Purpose
     id: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\Z")]

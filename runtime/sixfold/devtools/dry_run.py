@@ -95,7 +95,7 @@ class DryRun:
     """Calls one function with records, without side effects on the bus."""
 
     def __init__(self, function: AnyFunction, process: Process, reader: TableReader | None = None) -> None:
-        """`reader` has the initial rows; without it, all tables are empty."""
+        """Prepares a dry run of `function`. `reader` has the tables' initial rows; without it, they are empty."""
         self.function = function
         self.rows = Rows(reader)
         self._process = process

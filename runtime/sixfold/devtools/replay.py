@@ -111,9 +111,9 @@ async def replay(
 
 
 def reflected(capture: recording.Recording) -> dict[int, Reflect]:
-    """Says for each partition number if its table rows were saved before, after or while its records were handled.
+    """Returns when a recording saved each partition's table rows: before, after or while its records were handled.
 
-    Partitions with the same number share their table rows, even if they belong to different topics.
+    The result is by partition number, because partitions with the same number share their rows, even across topics.
     """
     parts: dict[int, list[recording.Part]] = defaultdict(list)
     for part in capture.head.partitions:
@@ -243,7 +243,7 @@ class _Replaying:
 
 
 def pending(found: Iterable[timers.Timer], registry: TypeRegistry) -> list[dict[str, Any]]:
-    """Converts timers that have not fired to JSON values that can be compared, sorted by due time."""
+    """Converts timers that have not fired to JSON values, sorted by due time, so that a replay can compare them."""
     told = [{"at": cloudevents.rfc3339(each.due_ms).decode(), **essence(each.record(), registry)} for each in found]
     return sorted(told, key=lambda each: msgspec.json.encode(each, order="sorted"))
 
@@ -290,7 +290,7 @@ class Expectation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def expectation(function: str, replay: Replay) -> Expectation:
-    """Uses the results of `replay` as the expected ones."""
+    """Creates the expected results for later replays of `function` from the actual results of `replay`."""
     return Expectation(function=function, records=replay.outcomes, rows=replay.rows, timers=replay.timers)
 
 

@@ -81,7 +81,10 @@ class Shadow:
         begins: Callable[[], None] = lambda: None,
         differs: Callable[[Difference], None] = lambda difference: None,
     ) -> None:
-        """`begins` is called once when the comparison starts, `differs` for each difference."""
+        """Prepares the comparison of the `new` version of a function with the `running` one.
+
+        `begins` is called once when the comparison starts. `differs` is called for each difference.
+        """
         self.group = f"{running.name}.shadow.{identifier}"
         """Its consumer group, for which no offset is ever committed."""
         self.report = Report()

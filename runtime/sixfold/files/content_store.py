@@ -57,7 +57,7 @@ class Objects(Protocol):
         """Returns the complete object. Raises ObjectTooLargeError beyond `bytes_max`."""
 
     def open(self, digest: str) -> AsyncIterator[bytes]:
-        """Yields the object in chunks. The last one is returned after the digest was verified."""
+        """Yields the object's content in chunks. Verifies the digest before it yields the last chunk."""
 
     async def save(self, digest: str, target: Path) -> int:
         """Writes the object atomically to the file `target`. Returns its size in bytes."""

@@ -161,9 +161,9 @@ class Verifier:
         return found
 
     def signer(self, access_key: str) -> tuple[str, Principal] | None:
-        """The secret of an AWS access key id, and its owner; None if it is unknown.
+        """Returns the secret key and the owner of an AWS access key id; None if the id is unknown.
 
-        The operator's access key id is `bootstrap`, and its secret is the token. For others, see `signing_key`.
+        The operator's id is `bootstrap`, and its secret is the operator's token. For other ids, see `signing_key`.
         """
         if access_key != BOOTSTRAP.removesuffix(".token"):
             self._refresh()

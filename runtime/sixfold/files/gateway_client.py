@@ -42,9 +42,9 @@ class Signature(httpx.Auth):
 
 
 class OperatorSignature(Signature):
-    """Signs requests with the bootstrap credential of a data directory."""
+    """Signs requests as the operator, with the initial ("bootstrap") credential in the data directory."""
 
     def __init__(self, data_dir: Path, clock: clocks.Clock | None = None) -> None:
-        """Raises CredentialError if the credential is missing."""
+        """Reads the operator's credential, which signs requests. Raises CredentialError if it is missing."""
         secret = credentials.token(data_dir / credentials.FOLDER / credentials.BOOTSTRAP)
         super().__init__(credentials.BOOTSTRAP.removesuffix(".token"), secret, clock)

@@ -55,7 +55,7 @@ class Value:
         return str(self.node.value)
 
     def one_of(self, choices: Sequence[str]) -> str:
-        """The text, which must be one of `choices`."""
+        """Returns this YAML value as a string. Raises DocumentError if it is not one of `choices`."""
         found = self.text()
         if found not in choices:
             raise self.error(f"expected {' or '.join(choices)}, found {found!r}")

@@ -30,7 +30,10 @@ def several() -> bool:
 
 
 def home_url() -> str:
-    """URL of the home zone's gateway; empty in the home zone, and in a system of one zone."""
+    """Returns the gateway URL of the home zone, which is the zone that holds the data that is not replicated.
+
+    The result is empty in the home zone itself, and in a system with only one zone.
+    """
     return os.environ.get(HOME_URL, "").rstrip("/")
 
 

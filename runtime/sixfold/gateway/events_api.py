@@ -41,7 +41,7 @@ _REQUIRED = ("id", "source", "type", "specversion")
 
 
 def routes(gateway: Gateway, known: capability.Catalog, observed: MonitoringApi) -> list[Route]:
-    """The route `POST /events`."""
+    """Returns the route `POST /events`, with which HTTP clients publish events."""
     process = gateway.process
     clock, opened, registry = process.clock, process.require_bus(), process.registry
 

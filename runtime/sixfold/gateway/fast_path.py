@@ -91,7 +91,7 @@ class FastPath:
         self._names = names
 
     def takes(self, call: ParsedRequest, address: str) -> bool:
-        """Whether the Host header of `call` names this gateway. Otherwise the app answers with an error."""
+        """Whether the Host header of `call` names this gateway. If not, the regular ASGI app rejects the request."""
         return self._names.has(call.headers.get("host", ""), address)
 
     async def answer(self, call: ParsedRequest, source_ip: str) -> AwsResponse:

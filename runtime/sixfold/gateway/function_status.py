@@ -145,7 +145,7 @@ class Functions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Backlog(msgspec.Struct, frozen=True, kw_only=True):
-    """Unhandled records of a function on the bus."""
+    """How many records wait on the bus for a function, and how old the oldest one is."""
 
     lag: int
     age_s: float | None
@@ -356,7 +356,7 @@ class FunctionMonitor:
     """Determines the status of all functions from the reports of their processes and from their lag."""
 
     def __init__(self, process: Process, known: capability.Catalog, *, fresh_s: float = FRESH_S) -> None:
-        """A computed status is cached for `fresh_s` seconds."""
+        """Creates the monitor. It caches the computed status of the functions for `fresh_s` seconds."""
         self.reports = Reports()
         self._process = process
         self._known = known

@@ -84,7 +84,7 @@ class _NobodyWaits:
     """A stand-in for the asyncio event that uvicorn sets on a request. Requests that bypass ASGI do not need it."""
 
     def set(self) -> None:
-        """Does nothing."""
+        """Does nothing, because no task waits for this stand-in for an `asyncio.Event`."""
 
 
 class _Exchange:
@@ -236,7 +236,7 @@ class BoundedProtocol(HttpToolsProtocol):
 
 
 def of(direct: FastPath, clock: clocks.Clock) -> type[BoundedProtocol]:
-    """Returns a subclass of `BoundedProtocol` for one server. `direct` answers its small signed AWS calls."""
+    """Creates the HTTP protocol class for one server. The class passes small signed AWS calls to `direct`."""
     own = {"direct": direct, "clock": clock, "strangers": collections.OrderedDict()}
     return type("DirectProtocol", (BoundedProtocol,), own)
 
@@ -331,7 +331,7 @@ class _Server(uvicorn.Server):
         await super().shutdown(sockets)
 
     def _connected(self) -> asyncio.Protocol:
-        """Creates the protocol of a connection, as uvicorn's own listeners do."""
+        """Creates the asyncio protocol object for a new HTTP connection, as uvicorn's own listeners do."""
         made: Any = self.config.http_protocol_class
         connection: asyncio.Protocol = made(
             config=self.config, server_state=self.server_state, app_state=self.lifespan.state

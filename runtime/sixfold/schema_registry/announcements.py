@@ -68,7 +68,7 @@ def _record(cls: type[Event], now_ms: int) -> NewRecord:
 
 
 class AnnouncedSchemas:
-    """Reads the schemas that were announced on `bus`."""
+    """Finds Avro schemas in the topic of `bus` in which publishers announce their schemas."""
 
     def __init__(self, bus: Bus, clock: clocks.Clock) -> None:
         self._texts: dict[str, str] = {}

@@ -188,7 +188,10 @@ class RegistryClient:
         )
 
     def _place(self, url: str) -> tuple[str, dict[str, str], httpx.Auth | None]:
-        """Returns the base URL, headers and authentication for the registry `url`. Resolves `embedded:`."""
+        """Returns the base URL, headers and authentication for the registry at `url`.
+
+        The URL `embedded:` means the registry in this system's own gateway.
+        """
         accept = {"Accept": f"{CONTENT_TYPE}, application/json"}
         if url != EMBEDDED:
             if self._settings.token:

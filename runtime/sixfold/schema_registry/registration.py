@@ -1,7 +1,7 @@
-"""Registers frozen schemas: makes a plan, which is data, and executes it.
+"""Registers the schemas that `sixfold schema freeze` saved: first makes a plan, then executes it.
 
-The plan contains all versions of each subject. So it detects what the registry would reject, also for versions that
-depend on unregistered ones.
+The plan contains all versions of each subject. So it shows in advance what the registry would reject, even for a
+version that depends on versions that are not registered yet.
 """
 
 from __future__ import annotations

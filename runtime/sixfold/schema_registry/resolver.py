@@ -94,7 +94,10 @@ class SchemaResolver:
             raise schema_registry.SchemaUnavailableError(f"{unknown}{missing.why}", delay_s=missing.again_s - now_s)
 
     async def _look_up(self, unknown: UnknownSchemaError) -> tuple[avro.Schema | None, str]:
-        """The schema of a record, or the reason why it is unknown."""
+        """Looks for a record's unknown schema, first in the schema registry and then on the bus.
+
+        Returns the schema (None if it is not found), and a text that says why a lookup failed.
+        """
         why = ""
         if self._client is not None:
             try:
@@ -249,7 +252,7 @@ _FOREIGN: dict[Format, str] = {"protobuf": "PROTOBUF", "json-schema": "JSON"}
 
 
 def _registered_types(classes: Iterable[type[Event]]) -> list[type[Event]]:
-    """Those of `classes` whose records contain an id from the registry, without duplicates."""
+    """Returns the event classes in `classes` whose records contain a schema id from the registry, each once."""
     foreign = [cls for cls in dict.fromkeys(classes) if cls.__event__.format in _FOREIGN]
     return [*announcements.users_types(classes), *foreign]
 
@@ -264,9 +267,9 @@ async def decoded(process: Process, decode: Callable[[], T]) -> T:
 
 
 async def frame_of(process: Process, cls: type[Event]) -> avro.SchemaIdPrefix | None:
-    """Makes the schema of `cls` known to readers, and returns the schema id prefix for its records.
+    """Publishes the schema of `cls` for readers, and returns the prefix with the schema id for its records.
 
-    None means that records carry the schema's fingerprint as their id.
+    Returns None if records use the schema's fingerprint as the schema id.
     """
     return await (await process.resources.get(open_schemas)).frame(cls)
 

@@ -43,7 +43,7 @@ class Copartitioning:
     """Checks that a function's events arrive in the partition that holds the state of their key."""
 
     def __init__(self, function: AnyFunction, bus: Bus, names: Sequence[str]) -> None:
-        """`names` are the topics that the worker reads."""
+        """Prepares the partitioning checks for `function`. `names` are the topics that its worker reads."""
         self._function = function
         self._bus = bus
         # The framework selects the partitions of the others: a retry keeps the number of the original record.
@@ -104,7 +104,7 @@ class Copartitioning:
                     raise self._moved(record.topic, before, now, _place(record))
 
     async def _confirm(self, tables: Sequence[str]) -> None:
-        """Checks that all input topics have the same number of partitions, and that `tables` were created with it."""
+        """Checks that all input topics have the same partition count, and that `tables` were created for that count."""
         if not self._partitions:
             return
         (name, partitions), *others = self._partitions.items()
@@ -134,9 +134,10 @@ class Copartitioning:
         )
 
     def _moved(self, name: str, before: int, now: int, first: str) -> CopartitioningError:
-        """The error for a topic whose number of partitions has changed.
+        """Returns the error for a topic whose number of partitions has changed.
 
-        `first` is the position of the first record that may be in another partition than earlier ones with its key.
+        `first` is the position of the first record that may be affected. From there on, a key may be in another
+        partition than before.
         """
         found = f"{name} has {now} partitions, but had {before} when the state was created"
         if self._function.tables or self._names_timers:
@@ -172,7 +173,10 @@ def _likely_cause(key: bytes, partition: int, partitions: int) -> str:
 
 
 def _fnv1a(key: bytes, partitions: int) -> int:
-    """The partition that Go clients select: the absolute remainder of FNV-1a as a signed number."""
+    """Returns the partition that Go's Kafka clients select for `key`.
+
+    That is the key's FNV-1a hash as a signed 32-bit number, without its sign, modulo `partitions`.
+    """
     digest = 0x811C9DC5
     for byte in key:
         digest = (digest ^ byte) * 0x01000193 & 0xFFFFFFFF

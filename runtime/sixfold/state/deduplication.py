@@ -93,7 +93,7 @@ class Deduplicator:
             self.loaded = True
 
     def has(self, digest: int, now_ms: int) -> bool:
-        """Whether the event was handled recently."""
+        """Whether the event with the hash `digest` was handled recently."""
         self._forget(now_ms)
         if digest in self._recent or _holds(self._sorted, digest):
             return True
@@ -108,7 +108,10 @@ class Deduplicator:
         self._remember((digest,), now_ms)
 
     def take(self) -> Rows:
-        """Returns the state rows to commit: they store the hashes added since the last `take`, and delete old ones."""
+        """Returns the table writes for the next commit.
+
+        They store the hashes of the events that were handled since the last call, and delete old hashes.
+        """
         rows, now_ms = dict[bytes, bytes | None](), self._last_ms
         for start in range(0, len(self._fresh), ROW_IDS_MAX):
             digests = self._fresh[start : start + ROW_IDS_MAX]

@@ -45,7 +45,10 @@ class Journal:
     """
 
     def __init__(self, folder: Path, process: str, function: str, slots: int) -> None:
-        """Raises OSError if the files cannot be written."""
+        """Opens or creates the journal of `function` in `folder`, with room for `slots` concurrent handler calls.
+
+        Raises OSError if the files cannot be written.
+        """
         name = re.sub(r"[^\w.-]", "_", f"{process}.{function}")
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._names = folder / f"{name}.partitions"
@@ -87,9 +90,10 @@ class Journal:
         return {each: self._partitions.index(each) for each in partitions}
 
     def begin(self, slot: int, records: Sequence[tuple[Record, int]], attempt: int) -> None:
-        """Stores the records of a batch in a slot, each with the journal's number of its partition.
+        """Notes that a handler call starts to work on `records`. `slot` is the call's entry in the journal.
 
-        Offsets must ascend within each partition.
+        Each record comes with the number that `Journal.numbers` gave its partition. Offsets must ascend within each
+        partition.
         """
         (first, number), (last, _) = records[0], records[-1]
         if last.offset - first.offset == len(records) - 1 and {each for _, each in records} == {number}:
@@ -107,7 +111,7 @@ class Journal:
         RUN.pack_into(self.memory, at, 0, 0, 0, 0)
 
     def end(self, slot: int) -> None:
-        """Notes that the handler call with the number `slot` works on no record any more."""
+        """Clears the journal's entry `slot`, to note that its handler call has finished its records."""
         RUN.pack_into(self.memory, slot * SLOT_BYTES, 0, 0, 0, 0)
 
     def __enter__(self) -> Self:

@@ -1,4 +1,4 @@
-"""Caches rows of one partition number, and shows handlers their uncommitted writes.
+"""Caches the state table rows of one partition, and lets handlers read their own uncommitted writes.
 
 The worker that owns a partition is the only writer of its rows. So a row stays valid after it was read, until the
 worker changes it or loses the partition. Without the cache, a record could not see what an earlier record of the same
@@ -115,7 +115,7 @@ class Tables:
         return [(key, value) for key, value in sorted(rows.items()) if value is not None]
 
     def _written(self, place: tuple[str, int], key: bytes) -> Rows | None:
-        """The newest uncommitted writes that include this row, or None."""
+        """Returns the newest set of uncommitted rows that contains `key`, or None. `place` is (table, partition)."""
         rows: Rows | None = self._open.get(place)
         if rows is not None and key in rows:
             return rows
@@ -126,7 +126,7 @@ class Tables:
         return None
 
     def wrote(self, state: State) -> None:
-        """Adds the writes of a handler that has returned."""
+        """Adds the rows that a finished handler wrote to the uncommitted rows, so that later reads see them."""
         for place, rows in state.items():
             written = self._open.get(place)
             if written is None:
@@ -136,20 +136,24 @@ class Tables:
 
     @property
     def written(self) -> bool:
-        """Whether there were writes since the last `take`."""
+        """Whether there are table writes that `take` has not yet collected for a commit."""
         return bool(self._open)
 
     def take(self) -> State:
-        """Returns the writes since the last call, to be committed.
+        """Returns the table writes since the last call, so that the caller can commit them.
 
-        Call `settled` after each commit, in the same order.
+        Commit the results in the order in which they were returned, and call `settled` after each commit.
         """
         taken, self._open = self._open, {}
         self._taken.append(taken)
         return taken
 
     def settled(self) -> None:
-        """Marks the oldest uncommitted set of writes that `take` returned as committed, and moves it into the cache."""
+        """Notes that a commit has succeeded, and moves its writes into the cache.
+
+        `take` returns the writes for each commit. This method handles the oldest of these sets that is still
+        uncommitted.
+        """
         for place, rows in self._taken.popleft().items():
             kept = self._kept.get(place)
             if kept is None:

@@ -15,11 +15,11 @@ class RowTooLargeError(errors.PermanentError):
 
 
 class TableReader(Protocol):
-    """Reads committed rows. Implemented by group consumers."""
+    """Interface for reading the committed rows of state tables. The bus's group consumers implement it."""
 
     @property
     def get_row_nowait(self) -> StateNow | None:
-        """A function like `get_row` that does not wait; None if rows cannot be read that way."""
+        """A synchronous function that reads one row, like the async `get_row`; None if this reader has none."""
 
     async def get_row(self, table: str, partition: int, key: bytes) -> bytes | None: ...
 
@@ -40,7 +40,7 @@ class Table:
         self._writes: dict[str, bytes | None] = {}
 
     async def get(self, key: str, default: Any = None) -> Any:
-        """The row of `key`, including this handler's own writes, or `default`."""
+        """Returns the value of `key`, or `default` if there is none. It sees this handler's uncommitted writes."""
         if key in self._writes:
             data = self._writes[key]
         elif (now := self._reader.get_row_nowait) is not None:

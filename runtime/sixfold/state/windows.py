@@ -175,7 +175,7 @@ class Window:
     """Lets a handler add values to the time windows that `spec` declares, in the partition of the handled record."""
 
     def __init__(self, spec: Spec, rows: Rows, on_late: Callable[[], None] = lambda: None) -> None:
-        """`on_late` is called for a value that arrived too late."""
+        """Creates access to the windows of `spec`, stored in `rows`. `on_late` is called if a value comes too late."""
         self._spec = spec
         self._rows = rows
         self._on_late = on_late

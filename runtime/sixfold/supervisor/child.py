@@ -138,7 +138,10 @@ class Child:
         spawner: spawn.Spawner | None = None,
         changed: Callable[[Child], None] = lambda child: None,
     ) -> None:
-        """`log` is the file for the process's output; without it, the process shares this one's output."""
+        """Prepares the process of `spec`, but does not start it.
+
+        `log` is the file for its output. If `log` is None, it shares the supervisor's output.
+        """
         self.spec = spec
         self.state = State.STOPPED
         self._log = log

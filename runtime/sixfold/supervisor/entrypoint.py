@@ -196,10 +196,10 @@ dots, dashes and underscores."""
 
 @contextlib.contextmanager
 def taken(folder: Path, kind: str) -> Iterator[str]:
-    """Reserves a unique member name for consumer groups while the context is open.
+    """Reserves a unique name for this process in consumer groups, and yields it. The name is freed on exit.
 
-    `kind` is the part of the name that processes with the same functions share. `folder` contains the locks of the
-    reserved names.
+    The name starts with `kind`, which is the same for all processes with the same functions. `folder` contains the lock
+    files of the reserved names.
     """
     places = folder / FOLDER
     places.mkdir(parents=True, exist_ok=True, mode=0o700)

@@ -75,7 +75,7 @@ def fork_server(
 
 
 def main() -> None:
-    """Runs a fork server that was executed as a program of its own."""
+    """Runs the fork server when it is started as a separate program instead of being forked."""
     # Before the environment changes; otherwise setproctitle does not find the memory of the command line.
     setproctitle.setproctitle(f"sixfold forkserver of {os.getppid()}")
     channel = take_channel()

@@ -97,7 +97,10 @@ def record(data_dir: Path) -> None:
 
 
 def _stamp(before: Stamp | None) -> Stamp:
-    """Returns this version's content for `formats.json`. Keeps entries of `before` that no installed code declares."""
+    """Returns the content of `formats.json` for this version of Sixfold.
+
+    Keeps the formats in the old content `before` that the installed code does not know.
+    """
     formats = {**(before.formats if before else {}), **{each.name: each.version for each in installed()}}
     return Stamp(release=importlib.metadata.version("sixfold"), formats=formats, schemas=sorted(_frozen()))
 
@@ -189,7 +192,7 @@ def _finding(name: str, verdict: Verdict, detail: str) -> Finding:
 
 
 def _on_bus(data_dir: Path, stamp: Stamp | None, known: capability.Catalog | None) -> Iterator[Finding]:
-    """Checks the topics of the embedded log, and the events in them."""
+    """Checks that this version of Sixfold can use the embedded bus's topics and read the events in them."""
     try:
         log = bus.inspect_log(data_dir)
         existing = log.topics if log else {}
@@ -211,8 +214,8 @@ def _on_bus(data_dir: Path, stamp: Stamp | None, known: capability.Catalog | Non
 def _schemas(data_dir: Path, stamp: Stamp | None, existing: Collection[str], declared: Collection[str]) -> Finding:
     """Checks that this version of Sixfold has the schemas of the system's events in the embedded log.
 
-    `stamp` lists the schemas of the version that last used the folder. The log is searched only for those that this
-    version lacks, so a record of a foreign producer cannot prevent a start. Without `stamp`, any unknown schema counts.
+    `stamp` lists the schemas of the version that last used the folder. Only those that this version lacks are searched
+    for, so a record from another program cannot prevent a start. Without `stamp`, any unknown schema fails the check.
     """
     types = set(_frozen().values())
     lacking = None if stamp is None else set(stamp.schemas) - _frozen().keys()

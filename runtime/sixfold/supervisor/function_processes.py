@@ -92,11 +92,11 @@ async def run_processes(
 ) -> int:
     """Runs each function's command until SIGTERM or SIGINT. Restarts processes that end unexpectedly.
 
-    `workers` is the number of processes per function. `member_prefix` starts their names in the consumer group. Returns
-    0 after a signal, and 1 if a process does not start or all have ended permanently.
+    `workers` is the number of processes per function. `member_prefix` is the prefix of their names in the consumer
+    group. Returns 0 after a signal, and 1 if a process does not start or all have ended permanently.
 
     If the callback `detached` is given, first stops the functions of an earlier `sixfold run --detach` on `data_dir`.
-    Calls it when the new ones are ready, or raises ControlError if one does not start.
+    Calls `detached` when the new processes are ready, or raises ControlError if one does not start.
     """
     logs.to_terminal()
     stopping = asyncio.Event()

@@ -55,9 +55,9 @@ class Settings:
 
 
 def outside_home(settings: Settings, capabilities: Iterable[Capability]) -> Settings:
-    """Returns `settings` for a zone other than the home zone, which has the data that exists on one disk only.
+    """Adapts `settings` for a zone that is not the home zone. Only the home zone has the data that is not replicated.
 
-    Capabilities and processes that need this disk are left out. Raises UsageError if `settings.only` names such a
+    Capabilities and processes that need this data are left out. Raises UsageError if `settings.only` names such a
     capability.
     """
     shared = {each.name: each for each in capabilities if each.in_every_zone}
@@ -115,7 +115,7 @@ def plan(
 
 
 def run_command(settings: Settings, name: str) -> tuple[str, ...]:
-    """Returns the command that runs the function `name`, or the functions of all capabilities for `ALL`."""
+    """Returns the command that runs the function `name`. If `name` is `ALL`, it runs all installed functions."""
     return (*_sixfold(settings, bus=True), name)
 
 
@@ -148,7 +148,7 @@ def _spec(settings: Settings, service: Service, options: Mapping[str, str]) -> P
 
 
 def _sixfold(settings: Settings, *, bus: bool) -> tuple[str, ...]:
-    """Returns the beginning of a process's command. The name of a function or service must follow."""
+    """Returns the command line `sixfold … run` for a child process. The caller appends a function or service name."""
     command = [*spawn.PYTHON, "sixfold", "--data-dir", str(settings.data_dir)]
     if bus:
         command += ["--bus", settings.bus_url]

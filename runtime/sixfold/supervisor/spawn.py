@@ -85,7 +85,10 @@ async def ask(channel: socket.socket, request: Request, descriptors: Sequence[in
 
 
 async def receive_answer(channel: socket.socket) -> Answer:
-    """Waits for the fork server's next message. Its first one is no reply: it says that its imports are done."""
+    """Waits for the fork server's next message and returns it.
+
+    The server's first message says that its imports are done. The later ones are replies to requests.
+    """
     head = await _exactly(channel, LENGTH.size)
     return msgspec.json.decode(await _exactly(channel, LENGTH.unpack(head)[0]), type=Answer)
 
@@ -142,7 +145,7 @@ class Launch:
 
 
 class ForkServer(NamedTuple):
-    """A running fork server that was forked from this process."""
+    """The pid and socket of a fork server: a child process that starts other processes quickly by forking itself."""
 
     pid: int
     channel: socket.socket
@@ -316,7 +319,7 @@ class ForkSpawner:
                 os.close(output)
 
     async def _end_server(self, *, wait_s: float = _STOP_S) -> None:
-        """Closes the channel, which ends the fork server. Kills it after `wait_s`."""
+        """Stops the fork server by closing the connection to it. Kills the server if it still runs after `wait_s`."""
         channel, self._channel = self._channel, None
         server, self._server = self._server, None
         if channel is not None:
@@ -388,7 +391,7 @@ def supports_fork_server() -> bool:
 
 
 class _Asking:
-    """Process-wide state of `_adopting`: the number of pending forks, and the child-subreaper flag before them."""
+    """Counts the pending forks of this process, and remembers the value of its child-subreaper flag before them."""
 
     count = 0
     was = 0

@@ -61,7 +61,11 @@ class Supervisor:
         policy: Policy | None = None,
         first: spawn.ForkServer | None = None,
     ) -> None:
-        """`first` is a fork server that is already running. Without it, the supervisor starts one."""
+        """Creates the supervisor.
+
+        `first` is a running fork server, the process from which the other processes are forked. Without `first`, the
+        supervisor starts one.
+        """
         self._settings = settings
         self._known = known
         self._watch = watch
@@ -265,7 +269,7 @@ def _modules(settings: plan.Settings) -> tuple[str, ...]:
 
 
 def _tell(told: Callable[[], None]) -> None:
-    """Calls a progress callback and ignores OSError, so that a failed write, as on a full disk, stops nothing."""
+    """Calls the progress callback `told`. Ignores OSError, so that a full disk does not stop the supervisor."""
     with contextlib.suppress(OSError):
         told()
 

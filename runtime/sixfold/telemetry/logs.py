@@ -112,7 +112,7 @@ class Follower:
     """Reads new lines of a process's log, also after rotations and deletions."""
 
     def __init__(self, process: str, path: Path, *, whole: bool = False) -> None:
-        """With `whole`, the file is read from its beginning. Otherwise only lines added from now on are read."""
+        """Opens the log file `path`. With `whole`, reading starts at its beginning, otherwise at its current end."""
         self._process = process
         self._path = path
         self._rest = b""

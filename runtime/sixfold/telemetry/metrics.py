@@ -74,7 +74,7 @@ class Counters:
         self.duration_counts[0 if seconds <= BOUNDS_S[0] else bisect.bisect_left(BOUNDS_S, seconds)] += 1
 
     def observe_batch(self, records: int) -> None:
-        """Counts a call with a batch of `records`."""
+        """Counts one call of a batch handler. `records` is the number of records in the batch."""
         self.batch_records += records
         self.batch_counts[bisect.bisect_left(BATCH_BOUNDS, records)] += 1
 

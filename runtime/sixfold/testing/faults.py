@@ -94,9 +94,9 @@ class Chaos:
     def prepare(
         self, functions: Sequence[AnyFunction], process: Process, limits: WorkerSettings, on_change: Callable[[], None]
     ) -> list[AnyFunction]:
-        """Returns copies of `functions` whose async handlers can be delayed as a fault.
+        """Returns copies of `functions` in which the test can inject delays into async handlers.
 
-        Keeps the other arguments for the additional workers that are started to cause rebalances.
+        Stores the other arguments. They are needed later to start extra workers, which cause rebalances.
         """
         prepared = [self._slow(each) if inspect.iscoroutinefunction(each.handler) else each for each in functions]
         self._functions = {each.name: each for each in prepared}
@@ -109,7 +109,7 @@ class Chaos:
         return bool(self._wanted) or (self._visiting is not None and not self._visiting.done())
 
     async def close(self) -> None:
-        """Cancels the planned rebalances, and waits until the additional worker of a running one has stopped."""
+        """Cancels the planned rebalances. If an extra worker was started to cause one, waits until it has stopped."""
         self._wanted.clear()
         if self._visiting is not None:
             await self._visiting

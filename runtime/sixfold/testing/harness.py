@@ -223,7 +223,7 @@ class Harness:
         return [f"{each.name}.{table}.changelog" for each in self._functions for table in (*each.tables, *tables)]
 
     async def _own_topics(self) -> list[TopicSpec]:
-        """Existing topics of the functions and their events."""
+        """Returns the existing topics that belong to the tested functions and their events."""
         declared = {*self._topics, *(each.dead_letter_topic for each in self._functions)}
         derived = tuple(f"{each.name}." for each in self._functions)
         return [

@@ -66,8 +66,8 @@ class BatchProcessor(Processor):
     def _next_chunk(self, lane: queues.RecordQueue, *, alone: bool) -> tuple[int, int]:
         """Returns the number of records in the next batch, and the batch's attempt number.
 
-        Records that failed together before a restart are retried together. `alone` means that one of them may have
-        crashed the process. If the function's batch option `bisect` is also set, each batch has one record.
+        Records that failed together before a restart are retried together. `alone` means that one of these records may
+        have crashed the process. With `alone` and the function's batch option `bisect`, each batch has one record.
         """
         assert self._function.batch is not None
         count, attempt = lane.chunks.popleft() if lane.chunks else (self._function.batch.size, 1)
@@ -82,9 +82,10 @@ class BatchProcessor(Processor):
         return sum(1 for _ in alike), failed + 1
 
     def _begun(self, items: list[queues.Item], attempt: int) -> list[queues.Item]:
-        """Returns the `items` that this worker may still handle, and marks them as begun.
+        """Returns the `items` that this worker may still handle, and marks them as started.
 
-        If the worker is stopping or releasing the partition, it may handle a record only if a later one has begun.
+        While the worker stops or gives up a partition, it may handle a record only if it has already started a later
+        record of that partition.
         """
         stopped, begun = self.stopped(), []
         for item in items:
@@ -136,10 +137,10 @@ class BatchProcessor(Processor):
         attempt: int,
         now_s: float,
     ) -> tuple[list[queues.Item], list[Event | Exception | SkipReason]]:
-        """The records of a batch that can be handled now, and their events.
+        """Returns the records of a batch that can be handled now, and their decoded events.
 
-        Records that cannot be decoded yet, and those that must stay in order behind them, return to `lane`. The queue
-        waits only if nothing else is left to handle.
+        Records that cannot be decoded yet go back to the queue `lane`, with the later records that must not overtake
+        them. The queue waits only if nothing else is left to handle.
         """
         if not any(isinstance(event, errors.TemporaryError) for event in found):
             return items, found

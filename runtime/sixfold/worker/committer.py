@@ -95,7 +95,7 @@ class Committer:
     _timer: asyncio.TimerHandle | None = None
 
     def add(self, partition: Partition, size_bytes: int, *, records: int = 1) -> None:
-        """Reports a finished record of `partition` with `size_bytes` of outputs and rows."""
+        """Adds a handled record of `partition` to the next commit. `size_bytes` is the size of its outputs and rows."""
         if partition.state not in self._dirty:
             self._dirty[partition.state] = None
         if size_bytes:
@@ -111,7 +111,7 @@ class Committer:
             self._go.set()
 
     def count(self, records: int) -> None:
-        """Counts `records` more finished records. Their partitions must have been reported with `add`."""
+        """Adds `records` to the number of finished records that wait for a commit. Call `add` for their partitions."""
         self.unsettled += records
         if self.unsettled >= self.limits.linger_records:
             self._go.set()
@@ -188,10 +188,10 @@ class Committer:
             self.on_settled()
 
     async def _settle_apart(self) -> None:
-        """Commits the pending results with one transaction for each partition number, concurrently.
+        """Commits the pending results concurrently, with a separate transaction for each partition number.
 
-        Kafka can fence (reject) only all transactions of a producer. A partition's new owner fences only the producer
-        for that partition number. So a transaction for several numbers could commit although one of them was revoked.
+        When a partition gets a new owner, Kafka fences (rejects) only the producer for that partition number. A
+        transaction for several partition numbers could therefore still commit after one of them was revoked.
         """
         by_owner: dict[PartitionState, list[CommitBatch]] = {}
         for share in self._sending:
@@ -294,9 +294,9 @@ class Committer:
         return before is not None
 
     def _set_apart(self, shares: Sequence[CommitBatch]) -> bool:
-        """Moves dead letters and retries from `outputs` to `failures`, so that they are stored one by one.
+        """Moves dead letters and retry records from each batch's `outputs` to its `failures`.
 
-        Returns whether there were any.
+        Records in `failures` are stored one by one. Returns whether any record was moved.
         """
         names, found = self.failures.names, False
         for share in shares:
@@ -308,7 +308,10 @@ class Committer:
         return found
 
     def _refuse(self, owner: PartitionState, shares: Sequence[CommitBatch], error: Exception) -> None:
-        """Sets aside the results `shares`, because the bus rejects a dead letter among them. Schedules a retry."""
+        """Postpones the commit of the batches `shares`, because the bus rejected a dead letter in them.
+
+        Schedules another attempt.
+        """
         owner.refusals += 1
         self._refused[owner] = list(shares)
         asyncio.get_running_loop().call_later(self._wait_s(owner.refusals), self._try_again, owner)
@@ -340,12 +343,12 @@ class Committer:
 
 
 def _offsets(shares: Collection[CommitBatch]) -> dict[TopicPartition, int]:
-    """Offsets to commit. Of several for a partition, the last one counts."""
+    """Merges the offsets to commit from all `shares`. If a partition has several, the last one is used."""
     return {tp: offset for share in shares for tp, offset in share.offsets.items()}
 
 
 def _state(shares: Collection[CommitBatch]) -> State:
-    """Rows to store. Of several writes to a row, the last one counts."""
+    """Merges the table writes of `shares` into the rows to store. The last write to a row wins."""
     state: dict[tuple[str, int], Rows] = {}
     for share in shares:
         for place, rows in share.state.items():

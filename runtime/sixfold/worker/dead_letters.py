@@ -141,7 +141,7 @@ async def original_of(bus: Bus, letter: DeadLetter) -> Record | None:
 
 
 def whole(letter: DeadLetter, original: Record) -> DeadLetter:
-    """Completes `letter` with the key, value and headers of the original record."""
+    """Returns a copy of the dead letter `letter` with the key, value and headers of the `original` record."""
     headers = list(original.headers)
     return msgspec.structs.replace(letter, key=original.key, value=original.value, headers=headers, missing="")
 
@@ -277,7 +277,7 @@ CHUNK_S = 0.1
 
 
 class TooManyGapsError(errors.SixfoldError):
-    """Too many separate dead letters were handled out of order; no more can be tracked."""
+    """The list of handled dead letters has too many gaps to be stored. Handle the oldest dead letters first."""
 
 
 @dataclass(frozen=True)

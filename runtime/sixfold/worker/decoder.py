@@ -124,9 +124,9 @@ class EventDecoder:
         return next((each.encode() for each in types if classes[each].__name__ == name), name.encode())
 
     def _chosen(self, cls: type[Event], record: Record, value: bytes) -> Event | SkipReason:
-        """Returns the decoded event, or the reason to skip it: the filter rejects it, or it is for another function.
+        """Decodes a record's event. Returns a `SkipReason` instead if the function must skip the event.
 
-        Only a schedule event can be for another function.
+        An event is skipped if the function's filter rejects it, or if it is a schedule event for another function.
         """
         decoded: list[Event] = []
 

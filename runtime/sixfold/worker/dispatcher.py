@@ -1,4 +1,4 @@
-"""Runs handlers: a fixed number of tasks take queues in turn and process their records.
+"""Runs a function's handler in a fixed number of tasks. Each task takes the next queue and processes its records.
 
 This module does not know the consumer group. `worker.py` adds records and reports which partitions are released.
 """
@@ -135,23 +135,23 @@ class Dispatcher:
         return [(each.started_s, each) for each in self._runners if each.started_s is not None]
 
     def waits(self, now_s: float) -> bool:
-        """Whether a lack of progress is normal now.
+        """Returns whether the worker has a valid reason to make no progress at `now_s`.
 
-        It is normal while a handler is within its time limit, and before a retry or a batch is due.
+        Valid reasons are a running handler within its time limit, and a retry or batch that is not due yet.
         """
         timeout_s = self._function.timeout_s
         within = any(each.started_s is not None and now_s - each.started_s <= timeout_s for each in self._runners)
         return within or any(due_s > now_s for due_s in self._waits.due_s())
 
     def due_s(self) -> tuple[float, ...]:
-        """Times at which waits for retries and batch windows end, on the process's monotonic clock."""
+        """Returns the monotonic times at which the current waits end: waits for a retry, or for a batch to fill."""
         return self._waits.due_s()
 
     def give_up(self, partition: Partition) -> None:
-        """Begins no more records of `partition`, because it is being released.
+        """Stops starting handlers for the records of `partition`, because the worker is releasing it.
 
-        Records that precede an already handled one are still begun. Otherwise the offset could not be committed past
-        them, and the next owner of the partition would repeat the handled record.
+        There is one exception: a record is still started if a later one was already handled. Otherwise the later
+        record's offset could not be committed, and the next owner of the partition would handle it again.
         """
         partition.accepting = False
         for lane in self._waits.lanes():
@@ -160,7 +160,10 @@ class Dispatcher:
         self._waits.skip_refused()
 
     def _strand(self, lane: queues.RecordQueue) -> None:
-        """Stops the release of partitions from waiting for `lane`, a queue whose records wait for a retry."""
+        """Lets a rebalance give up partitions without finishing their records in `lane`, which wait for a retry.
+
+        The next owner of each partition handles these records.
+        """
         for _, partition in lane.items:
             if not partition.accepting:
                 partition.abandon_gap()
@@ -180,9 +183,9 @@ class Dispatcher:
         return len(late)
 
     async def until_quiet(self, partitions: Collection[Partition], within_s: float) -> bool:
-        """Waits until all begun records of `partitions` are finished.
+        """Waits until the records of `partitions` that are being processed have finished.
 
-        Returns False if `within_s` was not enough.
+        Returns False if that takes longer than `within_s` seconds.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + within_s
@@ -201,9 +204,9 @@ class Dispatcher:
                 waiting.set_result(None)
 
     def _postpone(self, lane: queues.RecordQueue, items: Sequence[queues.Item], at_s: float) -> queues.RecordQueue:
-        """Delays `items`, taken from `lane`, until `at_s`.
+        """Delays `items`, which were taken from the queue `lane`, until the time `at_s`.
 
-        Returns the queue that waits: `lane`, or a new one for them.
+        Returns the queue in which they wait: `lane`, or a new one.
         """
         postponed = self._lanes.delay(lane, items)
         self._waits.add(postponed, at_s)
@@ -211,7 +214,7 @@ class Dispatcher:
         return postponed
 
     def _gather(self, lane: queues.RecordQueue) -> None:
-        """Starts the time for which the queue `lane` waits for more records to fill a batch."""
+        """Starts a timer that limits how long the queue `lane` waits for more records to fill a batch."""
         assert self._function.batch is not None
         self._waits.add(lane, self._process.clock.monotonic() + self._function.batch.window_s)
 

@@ -96,7 +96,7 @@ class RemoteError(errors.SixfoldError):
 
 
 class NoTableError(errors.DeclarationError):
-    """A CPU-bound handler opened a table, which its process does not have."""
+    """A CPU-bound handler tried to use a state table. Such a handler runs in a child process, which has no tables."""
 
 
 class _NoRows:
@@ -122,7 +122,7 @@ class _Home:
 
 
 def find(handler: Handler) -> AnyFunction:
-    """Imports the function. Raises DeclarationError if its module does not define it."""
+    """Imports the `@function` that `handler` names. Raises DeclarationError if its module does not define it."""
     sys.path[:] = handler.path
     try:
         module = importlib.import_module(handler.module)
@@ -447,12 +447,15 @@ class WorkerSlot:
 
     @property
     def cancelled(self) -> bool:
-        """Whether the slot's task itself must end, because something other than `end` cancelled it."""
+        """Whether this task, which calls the handler, was cancelled and must stop.
+
+        A cancellation by `end` does not count, because it stops only the running call.
+        """
         ended = 1 if self.interrupt is not None else 0
         return self.task is not None and self.task.cancelling() > ended
 
     def take_interrupt(self) -> BaseException:
-        """Returns the error passed to `end` and clears the cancellation, so that the task can continue."""
+        """Returns the error with which the handler call was cancelled. Undoes the cancellation of the task."""
         assert self.interrupt is not None
         assert self.task is not None
         error, self.interrupt = self.interrupt, None
@@ -510,7 +513,8 @@ class HandlerExecutor:
     async def outlast(self, runner: WorkerSlot, context: Context) -> None:
         """Handles the timeout of a sync handler, whose thread cannot be cancelled.
 
-        The process is replaced if possible. Otherwise the record's next attempt waits for the end of the thread.
+        If possible, it has the whole process replaced by a new one. Otherwise it waits until the thread ends, which
+        delays the record's next attempt.
         """
         call, runner.thread = runner.thread, None
         if call is None or call.done():

@@ -243,7 +243,10 @@ class Fetcher:
                     self._said_s.pop(partition, None)
 
     def _fill(self, partition: Partition) -> float:
-        """Share of the whole backlog limit that this partition uses, in records or bytes, whichever is larger."""
+        """Returns the fraction of the worker's backlog limit that `partition` uses.
+
+        It counts records or bytes, whichever gives the larger fraction. A blocked partition counts as 1.
+        """
         if self._held_up(partition) or partition.state.refusals:
             return 1.0
         return max(
@@ -252,11 +255,11 @@ class Fetcher:
         )
 
     def _held_up(self, partition: Partition) -> bool:
-        """Whether the partition's first unfinished record holds back the commit of too many later records."""
+        """Whether too many records cannot be committed because an earlier record of `partition` is unfinished."""
         return partition.watermark.span >= self._limits.span_records_max
 
     def _say(self) -> None:
-        """Logs, from time to time, the records that block paused partitions."""
+        """Logs a warning, from time to time, for each failing record that keeps its partition paused."""
         now_s = self._clock.monotonic()
         for partition in self._paused:
             offset = partition.watermark.lowest

@@ -120,10 +120,10 @@ def bytes_of(record: NewRecord) -> int:
 
 
 class OffsetTracker:
-    """Finds the offset of a partition that may be committed while its records finish out of order.
+    """Tracks which offset of a partition can be committed when its records finish out of order.
 
-    Offsets are begun in ascending order, with gaps from compaction and transaction markers. They are finished in any
-    order.
+    Records are started in the order of their offsets and may finish in any order. Offsets may have gaps, caused by
+    compaction and transaction markers.
     """
 
     __slots__ = ("_begun", "_finished", "_read_to", "position")
@@ -137,12 +137,12 @@ class OffsetTracker:
 
     @property
     def span(self) -> int:
-        """Number of begun records at or after the offset that may be committed. A crash would deliver them again."""
+        """Number of started records, from the first unfinished one on. After a crash they would be delivered again."""
         return len(self._begun)
 
     @property
     def lowest(self) -> int | None:
-        """The first begun, unfinished offset; None if there is none."""
+        """The lowest offset whose processing has started but not finished; None if there is none."""
         return self._begun[0] if self._begun else None
 
     @property
@@ -151,7 +151,7 @@ class OffsetTracker:
         return bool(self._finished)
 
     def ranges(self) -> Iterator[tuple[int, int]]:
-        """Finished offsets above `position`, as ranges (first, last + 1).
+        """Yields the finished offsets above the commit position, as ranges (first, last + 1).
 
         Offsets without a record do not split a range.
         """
@@ -167,7 +167,7 @@ class OffsetTracker:
             yield first, last + 1
 
     def begin(self, offsets: Iterable[int]) -> None:
-        """Adds offsets in progress. They must ascend and be above all earlier ones."""
+        """Marks `offsets` as in progress. They must be in ascending order, and higher than all earlier offsets."""
         self._begun.extend(offsets)
 
     def finish(self, offset: int) -> bool:
@@ -185,7 +185,7 @@ class OffsetTracker:
         return True
 
     def read_to(self, offset: int) -> bool:
-        """Reports that all records below `offset` were begun. Returns whether `position` has advanced.
+        """Notes that all records below `offset` were started. Returns whether the offset to commit has advanced.
 
         This lets a partition be committed up to its end if the last offsets have no records: transaction markers,
         aborted records, deleted records.
@@ -206,7 +206,10 @@ class OffsetTracker:
 
 @dataclass(slots=True, eq=False)
 class CommitBatch:
-    """Outputs, table rows and offsets that are committed together. All come from one partition number."""
+    """Outputs, table rows and offsets that are committed together.
+
+    Their input partitions may belong to different topics, but all have the same partition number.
+    """
 
     owner: PartitionState
     outputs: list[NewRecord] = field(default_factory=list)
@@ -223,9 +226,9 @@ class CommitBatch:
 
 
 class PartitionState:
-    """The tables, timers and uncommitted results that a worker's partitions with the same number share.
+    """Holds a worker's tables, timers and uncommitted results for one partition number.
 
-    A function that reads several topics gets the partition with this number of each topic.
+    If a function reads several topics, their partitions with the same number share this state.
     """
 
     def __init__(
@@ -236,8 +239,9 @@ class PartitionState:
         share_bytes_max: int = DEFAULT.settle_bytes_max,
         on_timer: Callable[[], None] = lambda: None,
     ) -> None:
-        """`share_bytes_max` limits the size of one batch of results to commit. One record's results are never split.
+        """Creates the state that a worker's partitions with the same `number` share.
 
+        `share_bytes_max` limits the size of one batch of results to commit. One record's results are never split.
         `on_timer` is called when a timer was set.
         """
         self.number = number
@@ -258,7 +262,7 @@ class PartitionState:
 
     @property
     def owned(self) -> bool:
-        """False after the partitions were revoked. Their results must not be committed then."""
+        """Whether the worker still owns any of these partitions. If not, their results must not be committed."""
         return any(partition.owned for partition in self.partitions)
 
     def made(
@@ -365,9 +369,10 @@ class Partition:
         base: int = 0,
         note: str = "",
     ) -> None:
-        """`state` is shared by the worker's partitions with the same number.
+        """Creates the worker's state for the topic partition `tp`.
 
-        Reading starts at `base`; `note` is the metadata committed with this offset.
+        The worker's partitions with the same number share one `state`. Reading starts at the offset `base`; `note` is
+        the metadata that was committed with this offset.
         """
         self.tp = tp
         self.alone = (self,)
@@ -428,7 +433,7 @@ class Partition:
             self.offset_advanced = True
 
     def _without_done(self, records: Sequence[Record]) -> Sequence[Record]:
-        """Returns the records that no earlier owner finished. The others are marked as finished at once."""
+        """Returns the `records` that no earlier owner of the partition has handled. Marks the rest as finished."""
         fresh = []
         for record in records:
             while self._done and self._done[0][1] <= record.offset:
@@ -461,9 +466,9 @@ class Partition:
             self.suspects.discard(record.offset)
 
     def fail(self, record: Record, attempt: int) -> None:
-        """Records that attempt number `attempt` failed and will be repeated.
+        """Notes that attempt number `attempt` to handle `record` failed, and that the record will be retried.
 
-        A later owner of the partition learns it, too.
+        A worker that takes over the partition later also gets this number.
         """
         self.attempts[record.offset] = attempt
         self.is_note_outdated = True
@@ -508,19 +513,20 @@ class Partition:
         return lowest is not None and lowest <= self.highest
 
     def fills_gap(self, record: Record, attempt: int) -> bool:
-        """Whether to handle `record` although its partition is being released.
+        """Whether this worker should still handle `record` while it gives up the record's partition.
 
-        True if a later record was already begun, because the next owner would otherwise repeat that later record.
-        A retry (`attempt` above 1) returns False, and so do all later calls for this partition.
+        True if the handling of a later record has begun. Otherwise the partition's next owner would repeat that later
+        record. For a retry (`attempt` above 1) the result is False, and it stays False for this partition.
         """
         if attempt > 1:
             self.abandon_gap()
         return record.offset <= self.highest
 
     def abandon_gap(self) -> None:
-        """Lets the partition be released without handling the unfinished records that precede a handled one.
+        """Allows the partition to be released although an unfinished record comes before a handled one.
 
-        Used when one of them waits for a retry, or the worker fails. The next owner of the partition handles them.
+        Used when such a record waits for a retry, or when the worker fails. The partition's next owner handles the
+        unfinished records.
         """
         self.highest = -1
 

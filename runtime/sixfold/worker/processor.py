@@ -72,10 +72,11 @@ class Processor(abc.ABC):
         postpone: Callable[[queues.RecordQueue, Sequence[queues.Item], float], queues.RecordQueue],
         journal: Journal | None = None,
     ) -> None:
-        """`returning` tells whether the worker also reads the function's retry topic.
+        """Creates the object that passes records to the handler of `function`.
 
-        `quiet` is called when a partition that is being released may have no running handler left. `postpone` delays
-        items of a queue until a time and returns the queue that waits.
+        `returning` tells whether the worker also reads the function's retry topic. `quiet` is called when the last
+        running handler of a partition may have ended, while that partition is being released. `postpone` delays items
+        of a queue until a given time, and returns the queue in which they wait.
         """
         self._function = function
         self._process = process
@@ -189,7 +190,10 @@ class Processor(abc.ABC):
     async def _interrupted(
         self, runner: WorkerSlot, error: BaseException | None, first: Context | None
     ) -> BaseException | None:
-        """Returns the error with which a call of the handler was cancelled; None if the handler returned anyway."""
+        """Returns the reason, as an error, why the worker cancelled a handler call.
+
+        Returns None if the handler finished normally despite the cancellation.
+        """
         reason = runner.take_interrupt()
         if error is not None and first is not None and isinstance(reason, retry.AttemptTimeoutError):
             await self._caller.outlast(runner, first)
@@ -266,7 +270,10 @@ class Processor(abc.ABC):
         return None
 
     def _is_logged(self, attempt: int, next_s: float, now_s: float) -> bool:
-        """Whether to log a failed attempt: the first of each record, and later ones before a long wait."""
+        """Returns whether to log a failed attempt.
+
+        A record's first attempt is always logged. A later one is logged only if a long wait follows.
+        """
         if attempt == 1:
             return True
         if next_s - now_s < LONG_WAIT_S or now_s < self._quiet_until_s:
@@ -296,7 +303,7 @@ class Processor(abc.ABC):
         self._done(partition, record, size)
 
     def _original(self, record: Record) -> Record:
-        """The original of a record from the retry topic; other records are returned unchanged."""
+        """Returns the original record that a record of the retry topic contains. Returns other records unchanged."""
         return retry.read(record).record if record.topic == self._retry_topic else record
 
     def _returned(self, record: Record) -> retry.RetriedRecord:

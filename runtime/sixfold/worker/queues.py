@@ -2,10 +2,11 @@
 
 Free of I/O and time.
 
-The records of a queue ("lane" in names) are handled one after another. With ordering "partition", each partition has a
-queue. With "key", the hash of the key selects one of many queues, so the records of a key stay in order. With "none",
-there is one queue for all slots. Queues that have work and are not being processed are `ready`, first come, first
-served. With batches, a queue with fewer records than a batch waits until its window ends.
+The records of a queue (a "lane" in the code) are handled one after another. With ordering "partition", each partition
+has a queue. With "key", the hash of the key selects one of many queues, so the records of a key stay in order. With
+"none", all concurrent handler calls share one queue. Queues that have work and are not being processed are `ready`, and
+are served in the order in which they became ready. If the handler takes batches, a queue with too few records for a
+batch waits until the batch's time window ends.
 """
 
 from __future__ import annotations
@@ -125,13 +126,13 @@ class QueueSet:
 
     @property
     def room(self) -> int:
-        """Number of handler tasks that would find work now."""
+        """Number of handler calls that could start now with the waiting records."""
         return len(self.ready) + (len(self._open.items) if self._batch is None else 0)
 
     def next(self) -> RecordQueue:
         """Returns the queue that has been ready for the longest time, and marks it as running.
 
-        There must be one.
+        Call it only if at least one queue is ready.
         """
         lane = self.ready.popleft()
         if lane is not self._open:
@@ -168,7 +169,7 @@ class QueueSet:
         return taken
 
     def resume(self, lane: RecordQueue) -> None:
-        """Marks `lane` as no longer processed or delayed. It becomes ready if it has records, otherwise idle."""
+        """Releases the queue `lane` after a handler call or a delay. It becomes ready if it has records, else idle."""
         if lane.state is State.GATHERING:
             self._ready(lane)
             return
@@ -195,9 +196,9 @@ class QueueSet:
         return own
 
     def delay(self, lane: RecordQueue, items: Sequence[Item]) -> RecordQueue:
-        """Puts `items` back to wait for their next attempt. Returns the queue that waits.
+        """Puts `items` back into a queue, to wait for their next attempt. Returns that queue.
 
-        This is `lane`, or a new queue with only these records if nothing must stay in order.
+        It is `lane` if records must stay in order. Otherwise it is a new queue with only these items.
         """
         waiting = RecordQueue() if self._ordering == "none" else lane
         self.put_back(waiting, items)
@@ -253,7 +254,7 @@ class DelayedQueues:
         return len(self._waits)
 
     def due_s(self) -> tuple[float, ...]:
-        """Times at which the queues are released, on the clock's monotonic scale."""
+        """The times at which the delays of the waiting queues end, in seconds of the monotonic clock."""
         return tuple(due_s for due_s, _ in self._waits.values())
 
     def add(self, lane: RecordQueue, due_s: float) -> None:
@@ -271,7 +272,7 @@ class DelayedQueues:
         task.cancel()
 
     def skip_refused(self) -> None:
-        """Ends the delay of each queue that is empty, or that starts with a record of a partition being released."""
+        """Ends the delay of each queue that is empty, or whose first record is from a partition being given up."""
         for lane, (_, task) in list(self._waits.items()):
             if not lane.items or not lane.items[0][1].accepting:
                 task.cancel()
@@ -282,5 +283,5 @@ class DelayedQueues:
         return list(self._waits)
 
     def tasks(self) -> list[asyncio.Task[None]]:
-        """The tasks of all waits, to be cancelled at the end."""
+        """Returns the asyncio tasks that wait for the queues' delays to end, so that the caller can cancel them."""
         return [task for _, task in self._waits.values()]

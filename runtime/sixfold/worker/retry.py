@@ -1,10 +1,11 @@
-"""Decides after each attempt: commit, retry, dead letter or stop.
+"""Decides what happens after each attempt to handle a record: commit, retry, dead letter or stop.
 
-Also: circuit breaker and retry topic.
+The module also has the circuit breaker and the record format of the retry topic.
 
-Records return to a function through the topic `NAME.retry`. A failed record waits as a timer, which publishes it there
-when its next attempt is due. `sixfold dlq redrive` publishes dead letters there. Headers keep the original position and
-the number of the attempt. So the handler sees the original record, and emits the same event ids in every attempt.
+Records return to a function through the topic `NAME.retry`. A failed record is stored in a timer, which publishes it
+there when its next attempt is due. `sixfold dlq redrive` publishes dead letters there. Headers keep the original
+position and the number of the attempt. So the handler sees the original record, and emits the same event ids in every
+attempt.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ def timer_of(function: AnyFunction, returned: RetriedRecord, *, due_ms: int, par
 
 
 def to_retry_record(function: AnyFunction, returned: RetriedRecord, partition: int | None = None) -> NewRecord:
-    """The record to publish to the retry topic, in `partition` or by default in that of its key."""
+    """Builds the retry topic's record for a failed record. Without `partition`, its key selects the partition."""
     record = returned.record
     details = {
         "attempt": returned.attempt,
@@ -146,7 +147,10 @@ class Circuit:
         self._trial = False
 
     def ended(self, error: BaseException | None, now_s: float) -> bool:
-        """Reports the end of a call, with `error` if it failed. Returns whether the state changed."""
+        """Tells the circuit breaker that a call has ended, with `error` if it failed.
+
+        Returns whether the breaker's state changed.
+        """
         if error is None:
             self._failures = 0
             changed = self.state is not State.CLOSED
@@ -233,7 +237,7 @@ class RetryAt:
 
 @dataclass(frozen=True)
 class SplitBatch:
-    """Retry the two halves of a batch separately, no earlier than `at_s`. This counts as no attempt."""
+    """The decision to retry the two halves of a batch separately, at `at_s` or later. No attempt is counted."""
 
     at_s: float
 
@@ -263,7 +267,7 @@ ABANDON = Drop()
 
 
 class Rule(enum.Enum):
-    """What follows a handler's exception: ignore the attempt, stop the function, dead-letter the record, or retry."""
+    """What the worker does after a handler's exception: ignore the attempt, stop, dead-letter or retry."""
 
     ABANDON = "abandon"
     HALT = "halt"
@@ -303,9 +307,9 @@ def decide_after_attempt(
     age_s: float = 0.0,
     bisect: bool = False,
 ) -> Decision:
-    """The decision after an attempt that ended at `now_s`.
+    """Decides what happens after a handler's attempt, for example a retry or a dead letter.
 
-    `attempt` is its number, from 1; `error` is None if it succeeded.
+    The attempt ended at `now_s`. `attempt` is its number, from 1. `error` is None if it succeeded.
 
     `age_s` is the current age of the record. With `bisect`, the attempt was for a batch that may be split to find the
     failing records.

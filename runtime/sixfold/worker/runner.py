@@ -239,7 +239,7 @@ class Reporter:
         self._reporting = asyncio.Lock()
 
     async def run(self) -> None:
-        """Publishes the metrics of this process until cancelled. If the bus fails, the next turn tries again."""
+        """Publishes the metrics of this process until cancelled. After a bus error, tries again the next time."""
         while True:
             with contextlib.suppress(BusError):
                 await self.report()
@@ -255,7 +255,7 @@ class Reporter:
             )
 
     async def report(self, *, stopped: bool = False) -> None:
-        """Publishes a report, unless the last one is recent and nothing changed."""
+        """Publishes the metrics of this process, unless they are unchanged and were published recently."""
         async with self._reporting:  # reports must be published in order
             await self._report(stopped=stopped)
 

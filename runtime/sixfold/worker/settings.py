@@ -124,10 +124,10 @@ class WorkerSettings:
         )
 
     def shared_by(self, functions: int) -> WorkerSettings:
-        """Returns a copy for a process that runs this number of `functions`.
+        """Returns a copy of the settings for a process that runs `functions` functions.
 
-        The more functions there are, the longer each waits before it commits offsets without outputs. So the process as
-        a whole commits at most 50 times a second.
+        A function that has no outputs waits a little before it commits its offsets. This wait grows with the number of
+        functions, so that a process with up to 50 functions commits at most 50 times a second.
         """
         return dataclasses.replace(self, linger_s=max(self.linger_s, min(LINGER_EACH_S * functions, LINGER_MAX_S)))
 
@@ -142,7 +142,10 @@ class WorkerSettings:
 
 
 def read(environ: Mapping[str, str]) -> WorkerSettings:
-    """The default settings with the stop timeout of `environ`. Raises UsageError for an invalid one."""
+    """Returns the default worker settings, with the stop timeout from `SIXFOLD_STOP_TIMEOUT` if that is set.
+
+    Raises UsageError if the value is invalid.
+    """
     found = environ.get(STOP_VARIABLE, "").strip()
     if not found:
         return WorkerSettings()

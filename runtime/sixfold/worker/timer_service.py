@@ -45,7 +45,10 @@ class TimerService:
         self._changed = asyncio.Event()
 
     async def take(self, partition: Partition) -> None:
-        """Loads the timers of a newly assigned partition, and sets the function's next tick if it is missing."""
+        """Loads the timers of a newly assigned partition.
+
+        If the function runs on a schedule, also sets the timer for its next run, unless that timer exists.
+        """
         state = partition.state
         if state.partitions[0] is partition:  # partitions with the same number share the timers
             state.timers.load(await state.reader.scan_rows(timers.TABLE, state.number))
@@ -67,7 +70,7 @@ class TimerService:
         return next_ms is not None and next_ms <= clocks.now_ms(self._clock)
 
     def retries_s(self) -> list[float]:
-        """Times of the next attempts of failed records, on the clock's monotonic scale."""
+        """Returns the times at which failed records will be retried, in seconds of the monotonic clock."""
         offset_s = self._clock.monotonic() - clocks.now_ms(self._clock) / 1000
         topic = self._function.retry_topic  # only retries use this topic
         return [
@@ -96,7 +99,7 @@ class TimerService:
                     wait.cancel()
 
     def _states(self) -> list[PartitionState]:
-        """The partition states whose timers this worker may publish. Excludes partitions being released."""
+        """Returns the state of each partition whose timers may fire here: those that this worker is not giving up."""
         states = dict.fromkeys(partition.state for partition in self._partitions.values())
         return [state for state in states if all(each.accepting for each in state.partitions)]
 

@@ -88,9 +88,9 @@ class Watchdog:
         self._hanging = 0
 
     def look(self, sight: ProgressSnapshot) -> str:
-        """Describes what has not moved since the last check; empty if the worker made progress.
+        """Returns a message if the worker seems stuck; an empty string if it made progress since the last check.
 
-        If the text is not empty, ask the bus for the lag and call `confirm`.
+        After a message, the caller must ask the bus for the consumer lag and call `confirm`.
         """
         last, self._last = self._last, sight
         if last is None or not (last.joined or sight.joined):
@@ -105,9 +105,9 @@ class Watchdog:
         return "no record makes progress" if self._still >= LAG_LOOKS else ""
 
     def confirm(self, *, lag: int, answers: bool) -> bool:
-        """Whether the worker is stuck.
+        """Returns whether the worker is stuck, judged by its recent progress.
 
-        `lag` is its number of unread records, `answers` whether the bus responded.
+        `lag` is the number of records that it has not read yet. `answers` is True if the bus responded.
         """
         sight = self._last
         if sight is None or not answers:
@@ -260,7 +260,10 @@ class Worker:
             await self._handling.gone()
 
     async def _outdated(self) -> None:
-        """Waits until the function must read other topics: its patterns match others, or its retry topic appears."""
+        """Waits until the set of topics that the function must read changes.
+
+        This happens when its topic patterns match different topics, or when its retry topic is created.
+        """
         while True:
             # All functions of the process do this at the same moment, so that they can share the response.
             await self._bus_clock.sleep(clocks.until_tick_s(self._bus_clock.monotonic(), self._limits.topics_s))
@@ -347,7 +350,7 @@ class Worker:
     def _suspect(self, partition: Partition, attempts: Mapping[int, int]) -> None:
         """Marks the records that the previous process was handling when it died, so that each is retried alone.
 
-        `attempts` has the number of the attempt by offset.
+        `attempts` maps the offset of each such record to the number of the interrupted attempt.
         """
         if not attempts:
             return

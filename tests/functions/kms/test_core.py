@@ -173,7 +173,7 @@ def test_wrapped_material_cannot_be_moved_to_another_key() -> None:
 
 
 def test_a_key_of_another_root_is_refused_and_so_are_new_ones_beside_it() -> None:
-    strange = KMS.service._replace(domain=file_format.WrappingKeys(b"e" * 32, "11" * 8))
+    strange = KMS.service._replace(domain=file_format.DomainKeys(b"e" * 32, "11" * 8))
     for asked in (ISSUED_BY, request("CreateKey"), request("Decrypt", BLOB)):
         with pytest.raises(
             authorization.KmsApiError, match=r"KMSInternalException: .*root key 0000000000000000, but .*restore"

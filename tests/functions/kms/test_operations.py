@@ -23,7 +23,7 @@ from sixfold_functions.root_key import file_format
 
 NOW_MS = 1_790_000_000_000
 DAY_MS = lifecycle.DAY_MS
-DOMAIN = file_format.WrappingKeys(b"d" * 32, "00" * 8)
+DOMAIN = file_format.DomainKeys(b"d" * 32, "00" * 8)
 ALLOWED, SILENT = document.Verdict(True, "a statement"), document.Verdict(False, "implicit")
 DENIED = document.Verdict(False, "a denial", denied=True)
 ROLE = "arn:aws:iam::000000000000:role"

@@ -141,7 +141,7 @@ def test_a_wrong_answer_opens_nothing_and_is_named(name: str, monkeypatch: pytes
 async def test_a_failed_self_test_lets_no_process_serve_keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(self_tests, "MESSAGE", b"another message")
     with pytest.raises(root_key.RootKeyError, match="self-test of"):
-        await engine.open_desk(Process(name="test", data_dir=tmp_path, registry=TypeRegistry([])))
+        await engine.open_engine(Process(name="test", data_dir=tmp_path, registry=TypeRegistry([])))
     assert not root_key.path_of(tmp_path).exists()
 
 

@@ -88,7 +88,7 @@ class Deleted:
 async def remembered(system: System, key_id: str) -> Deleted:
     """What the adversary wants, and where it may look for it."""
     opened = root_key.open_root(system.data_dir)
-    domain = file_format.WrappingKeys(opened.epochs[opened.epoch], opened.id, opened.epoch)
+    domain = file_format.DomainKeys(opened.epochs[opened.epoch], opened.id, opened.epoch)
     ring = await folded(system)
     [key] = [each for each in ring.every_key() if each.key_id == key_id]
     places = [key_store._context(each.key_id, version) for each in ring.every_key() for version in each.versions]
@@ -203,7 +203,7 @@ async def test_two_processes_turn_an_epoch_once(tmp_path: Path) -> None:
     root_key.ensure(tmp_path)
     opened, kms = root_key.open_root(tmp_path), Kms()
     kms.ring.apply(lifecycle.destroyed(kms.stored_key(), NOW_MS))
-    domain = file_format.WrappingKeys(opened.epochs[1], opened.id)
+    domain = file_format.DomainKeys(opened.epochs[1], opened.id)
     both = await asyncio.gather(*(epochs.turn(tmp_path, kms.ring, domain, NOW_MS) for _ in range(2)))
     assert [each.epoch for each in both] == [2, 2]
     assert root_key.open_root(tmp_path).epochs.keys() == {1, 2}

@@ -38,7 +38,7 @@ def fetch(home: Path, zone: Path, now_ms: int = NOW_MS) -> None:
             return
 
 
-def domain(data_dir: Path) -> file_format.WrappingKeys:
+def domain(data_dir: Path) -> file_format.DomainKeys:
     return vault.Vault(data_dir, SystemClock()).domain()
 
 

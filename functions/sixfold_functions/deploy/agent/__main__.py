@@ -1,4 +1,4 @@
-"""`python -m sixfold_functions.deploy.agent`: runs only the agent, on a machine without the system."""
+"""`python -m sixfold_functions.deploy.agent`: runs the deployment agent alone, without the rest of Sixfold."""
 
 from __future__ import annotations
 

@@ -38,7 +38,10 @@ Document = dict[str, Any]
 
 
 def key_of(command: Document) -> str:
-    """Returns the key of a command, or of a report's command. It is unique across all groups."""
+    """Returns an id of a command that is unique across all deployment groups.
+
+    `command` may also be a report about the command.
+    """
     return f"{command['group_id']}/{command['command_id']}"
 
 
@@ -48,7 +51,7 @@ def deployment_of(command: Document) -> str:
 
 
 def report_of(command: Document, status: str, **fields: object) -> Document:
-    """Returns a report on a command."""
+    """Builds the report that tells the gateway the `status` of `command`. `fields` are added to the report."""
     return {**{name: command[name] for name in ("group_id", "deployment_id", "command_id")}, "status": status, **fields}
 
 
@@ -71,11 +74,11 @@ class Journal:
             _write_journal(self._handled_path, self._handled)
 
     def has_handled(self, command: Document) -> bool:
-        """Returns whether the command was accepted before, or its deployment was stopped."""
+        """Returns whether the agent has already accepted `command`, or the command's deployment was stopped."""
         return key_of(command) in self._handled or deployment_of(command) in self._handled
 
     def accept(self, command: Document, now_ms: int) -> None:
-        """Records a command. A command without lifecycle events marks its deployment as stopped."""
+        """Stores a received command on disk. A command without lifecycle events means: stop this deployment."""
         if command["events"]:
             self.commands[key_of(command)] = {**command, "lifecycle_event": command["events"][0]}
             self._save()
@@ -84,7 +87,7 @@ class Journal:
         _write_journal(self._handled_path, self._handled)
 
     def post(self, reports: Iterable[Document]) -> None:
-        """Stores reports until they are delivered, and drops each command whose last report is among them."""
+        """Stores status reports until the gateway gets them. Removes the commands that they report as ended."""
         for report in reports:
             self.outbox.append(report)
             command = self.commands[key_of(report)]
@@ -98,7 +101,7 @@ class Journal:
         self._save()
 
     def delivered(self, count: int) -> None:
-        """Drops the oldest reports."""
+        """Removes the oldest `count` reports from the journal, after they were delivered to the gateway."""
         del self.outbox[:count]
         if not self.commands:  # otherwise the next report is stored soon, and a repeated report is harmless
             self._save()
@@ -167,7 +170,7 @@ def _monotonic_s() -> float:
 
 
 class _Child:
-    """A process that checks one command, and runs it when it is told to."""
+    """A child process of the agent. It verifies one deployment command, and runs it when the agent tells it to."""
 
     def __init__(self, request: Document) -> None:
         self._process = subprocess.Popen(
@@ -204,7 +207,10 @@ class Agent:
     """The agent of one instance."""
 
     def __init__(self, settings: Settings, *, log: Log, ready: Callable[[], None]) -> None:
-        """`ready` is called after the first successful poll, from another thread."""
+        """Creates a deployment agent.
+
+        The agent calls `ready` from another thread, after its first successful poll for commands.
+        """
         self._settings = settings
         self._log = log
         self._ready = ready
@@ -342,7 +348,10 @@ class Agent:
         child.close()
 
     def _accept(self, command: Document, request: Document, child: _Child) -> bool:
-        """Accepts a verified command. Returns whether `child` runs it. A queued command gets a new child later."""
+        """Stores a verified command in the journal, and starts it in the process `child` if no other command runs.
+
+        Returns whether it was started. A command that must wait gets a new process later.
+        """
         self._journal.accept(command, _now_ms())
         self._changed.notify_all()
         key = key_of(command)

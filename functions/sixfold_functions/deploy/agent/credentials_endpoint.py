@@ -33,7 +33,10 @@ _PATH = b"/credentials"
 
 
 class Endpoint:
-    """HTTP endpoint with the role's credentials for the scripts of one command."""
+    """An HTTP endpoint from which deployment scripts get the credentials of the instance's IAM role.
+
+    It serves the scripts of one command that the agent runs.
+    """
 
     def __init__(self, folder: Path, connection: Connection, clock: clocks.Clock) -> None:
         self._folder = folder
@@ -145,7 +148,7 @@ class Endpoint:
 
 @contextlib.asynccontextmanager
 async def lending(folder: Path, connection: Connection, clock: clocks.Clock) -> AsyncIterator[Endpoint]:
-    """Runs an endpoint during the `with` block.
+    """Runs the local HTTP endpoint that gives AWS credentials to deployment scripts, during the `with` block.
 
     Token files are created in `folder`; old ones are deleted first.
     """
@@ -162,7 +165,7 @@ async def lending(folder: Path, connection: Connection, clock: clocks.Clock) -> 
 
 
 def _forget(folder: Path) -> None:
-    """Deletes the token files."""
+    """Deletes the files in `folder`, which hold the tokens for the credentials endpoint."""
     for path in folder.iterdir():
         path.unlink()
 

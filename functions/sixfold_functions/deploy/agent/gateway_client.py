@@ -87,7 +87,7 @@ class Connection:
             return _read(response, RESPONSE_BYTES_MAX)
 
     def report(self, reports: Sequence[dict[str, Any]]) -> None:
-        """Sends reports, oldest first."""
+        """Sends the agent's status reports about its commands to the gateway, oldest first."""
         with self._request("POST", f"/deploy/agents/{self._settings.instance}/reports", json.dumps(reports).encode()):
             pass
 
@@ -105,7 +105,7 @@ class Connection:
 
     @contextlib.contextmanager
     def _request(self, method: str, target: str, body: bytes = b"", wait_s: float = 0.0) -> Iterator[BinaryIO]:
-        """Yields the body of a successful response."""
+        """Sends a signed HTTP request to the gateway. Yields the body of the response if it is successful."""
         with contextlib.ExitStack() as stack:
             try:
                 url = urllib.parse.urlsplit(self.url())
@@ -170,7 +170,7 @@ def _read(response: BinaryIO, bytes_max: int) -> bytes:
 
 
 def _read_head(response: BinaryIO) -> None:
-    """Reads a response up to its body. Raises GatewayError unless its status says success."""
+    """Reads the status line and the headers of an HTTP response. Raises GatewayError unless the status is 2xx."""
     lines: list[bytes] = []
     while len(lines) < _HEADERS_MAX and (line := response.readline(_LINE_BYTES_MAX).strip()):
         lines.append(line.lower())

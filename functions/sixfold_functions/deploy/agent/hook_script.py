@@ -73,7 +73,7 @@ class Log:
         return self._tail.decode(errors="ignore")
 
     def last_output(self) -> str:
-        """Returns the last non-empty line of the tail. Returns "" if that line is not the output of a script."""
+        """Returns the last non-empty line at the end of the log; "" if a script did not print that line."""
         lines = (line.partition("]") for line in reversed(self.tail().splitlines()))
         source, _, text = next((each for each in lines if each[2].strip() or not each[1]), ("", "", ""))
         return text.rstrip() if source in ("[stdout", "[stderr") else ""
@@ -328,7 +328,7 @@ async def run_playbook(
     sandbox: Sequence[str],
     temporary: Path | None,
 ) -> None:
-    """Runs a playbook as `run` runs a script. `temporary` is the sandbox's folder for temporary files."""
+    """Runs an Ansible playbook as a deployment hook. `temporary` is the sandbox's folder for temporary files."""
     name = playbook.location
     if shutil.which(ANSIBLE, path=environment["PATH"]) is None:
         problem = f"needs {ANSIBLE}, which is not in the agent's PATH; install ansible-core on this instance"

@@ -1,4 +1,4 @@
-"""Plans and executes Install: creates folders, copies files and sets permissions on the instance.
+"""Installs a revision on an instance (the step Install): creates folders, copies files and sets permissions.
 
 The whole plan is made and written to disk before the first change. Paths are absolute paths of the instance, below its
 root. Source for order, conflicts and manifest: aws-codedeploy-agent, installer.rb and install_instruction.rb.
@@ -38,7 +38,7 @@ class Mkdir(msgspec.Struct, frozen=True, tag="mkdir", tag_field="type"):
 
 
 class Copy(msgspec.Struct, frozen=True, tag="copy", tag_field="type"):
-    """Copy a file or link from the revision."""
+    """One step of an installation: copies a file or link from the revision to the instance."""
 
     source: str
     path: str
@@ -63,13 +63,13 @@ Instruction = Mkdir | Copy | Chmod | Chown
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """All instructions of an Install, in order."""
+    """The steps that install a revision on an instance, in order."""
 
     instructions: list[Instruction]
 
     @property
     def made(self) -> list[str]:
-        """Paths that the plan creates, in order. They form the cleanup manifest."""
+        """Paths that the plan creates, in order. They are recorded so that the next deployment can remove them."""
         return [each.path for each in self.instructions if isinstance(each, Mkdir | Copy)]
 
 
@@ -151,7 +151,10 @@ class _Builder:
             self.instructions.append(Mkdir(path))
 
     def permit(self, permission: Permission) -> None:
-        """Plans permissions as CodeDeploy does: on a file itself, or on what the plan creates below a folder."""
+        """Adds a permission from the AppSpec file to the installation plan, as CodeDeploy does.
+
+        If it names a file, it applies to that file. If it names a folder, it applies to what the plan creates in it.
+        """
         if permission.object in self._copies:
             if permission.pattern != "**" or permission.excepts:
                 raise InstallError(
@@ -207,7 +210,7 @@ _NEW = ".sixfold-new"
 
 
 def install(folder: Folder, group_id: str, spec: AppSpec, archive: Path) -> Plan:
-    """Installs the revision in `archive` and returns the plan.
+    """Installs the files of the revision in `archive` on this instance. Returns the installation plan that it ran.
 
     Raises InstallError, OutsideRootError or OSError.
     """

@@ -54,9 +54,10 @@ class InstanceCredentials(msgspec.Struct, frozen=True, kw_only=True, rename="pas
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A report on a command. The body of `POST /deploy/agents/{instance}/reports` is a list of them, oldest first.
+    """A deployment agent's report on the status of a command.
 
-    It does not name the instance, which is known from the credential. See `DeploymentStepReported` and `Step`.
+    The body of `POST /deploy/agents/{instance}/reports` is a list of reports, oldest first. A report does not name the
+    instance, which is known from the credential. See `DeploymentStepReported` and `Step`.
     """
 
     group_id: Name

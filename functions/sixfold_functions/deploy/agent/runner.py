@@ -47,7 +47,7 @@ _SCRIPT_CHARS_MAX = 1024
 
 
 class StoppedError(SixfoldError):
-    """The command was ended early."""
+    """The agent's command was stopped before it finished."""
 
 
 class _Request(msgspec.Struct, frozen=True):
@@ -60,7 +60,7 @@ class _Request(msgspec.Struct, frozen=True):
 
 
 class _Job(NamedTuple):
-    """The work of a lifecycle event and its time limit."""
+    """The async function that performs a lifecycle event of a deployment, and its time limit in seconds."""
 
     budget_s: float
     do: Callable[[], Awaitable[None]]
@@ -88,7 +88,10 @@ class _Runner:
         self._stopped = self._stopped or reason
 
     async def run(self, *, role: bool) -> messages.Report:
-        """Runs the lifecycle events until one fails. Returns the last report and sends all earlier ones."""
+        """Runs the command's lifecycle events in order, until one fails.
+
+        Each event gives a report. The last report is returned, and the earlier ones are sent to the parent process.
+        """
         self._folder.make()
         # The process of an agent that was killed may not have ended yet.
         await asyncio.to_thread(FileLock(self._folder.path / "command.lock").acquire, wait=True)
@@ -291,7 +294,7 @@ async def _run(runner: _Runner, *, role: bool) -> None:
 
 
 def main() -> None:
-    """Checks and runs the command that the parent sends."""
+    """Main function of the agent's child process: verifies and runs the deployment command that the agent sends."""
     clock = clocks.SystemClock()
     try:
         request = msgspec.json.decode(_receive(), type=_Request)

@@ -21,7 +21,7 @@ def folder_of(data_dir: Path, instance: str) -> Path:
 
 
 def settings_of(data_dir: Path, instance: str) -> Settings:
-    """Returns the settings of a local instance. Creates its credential if it is new."""
+    """Returns the agent settings for an instance on this machine. Creates the credential of a new instance."""
     data_dir = data_dir.resolve()  # the sandbox does not contain the symbolic links
     return Settings(
         instance=instance,

@@ -80,7 +80,7 @@ class Folder:
         return self._instructions / f"{group_id}-cleanup"
 
     def plan(self, group_id: str) -> Path:
-        """Returns the path of the last Install's plan, which is kept for operators to read."""
+        """Returns the path of the file that lists the steps of the group's last installation, for operators to read."""
         return self._instructions / f"{group_id}-install.json"
 
     def last_install(self, group_id: str) -> Path | None:

@@ -1,4 +1,4 @@
-"""Runs an agent of `sixfold up` under the supervisor: `--data-dir FOLDER --instance NAME`.
+"""Runs a deployment agent as a child process of `sixfold up`. Its options are `--data-dir FOLDER --instance NAME`.
 
 It does what `sixfold run deploy.agent` does, but without an event loop, which saves 4 MB in each forked process.
 """

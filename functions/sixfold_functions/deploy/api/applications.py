@@ -1,4 +1,4 @@
-"""Operations for applications."""
+"""The operations of CodeDeploy's API that manage applications."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ DEFAULTS = {
 
 
 def _routed(platform: str, canaries: tuple[int, ...], lines: Mapping[str, int]) -> dict[str, Document]:
-    """Returns CodeDeploy's predefined configurations for a compute platform that shifts traffic in steps, by name."""
+    """Returns the predefined CodeDeploy configurations (all at once, canary, linear) for `platform`, by name."""
     found: dict[str, Document] = {"AllAtOnce": {"type": "AllAtOnce"}}
     for minutes in canaries:
         canary = {"canaryPercentage": 10, "canaryInterval": minutes}

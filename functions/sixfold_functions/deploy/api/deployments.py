@@ -123,7 +123,10 @@ async def _check_options(request: Request, group: Document) -> None:
 
 
 def _replaced(request: Request, group: Document, newest_first: Sequence[DeploymentChanged]) -> list[DeploymentChanged]:
-    """Returns the queued deployments that a new one replaces. Raises AwsError if the group cannot accept a new one."""
+    """Returns the queued deployments that a new deployment would replace.
+
+    Raises AwsError if the deployment group cannot accept a new deployment.
+    """
     active = [each for each in newest_first if each.status not in model.ENDED]
     waiting = [each for each in active if each.status == model.QUEUED and not revisions.is_repair(each)]
     queues = group.get("deploymentQueue", {}).get("status") == "ENABLED"
@@ -162,7 +165,7 @@ async def _registered_revision(request: Request, group: Document, deployments: S
 
 
 async def _allowed(request: Request, history: client.History, deployment_id: str) -> DeploymentChanged | None:
-    """Checks the permission for a deployment and returns it. Returns None if the id is well-formed but unknown."""
+    """Returns a deployment, after checking the caller's permission. Returns None for a valid but unknown id."""
     found = history.deployments.get(deployment_id)  # ids from pipelines do not match `_ID`
     if found is not None:
         await request.allow_group(*_names(request, found))
@@ -326,7 +329,7 @@ async def _skip_wait(request: Request) -> Result:
 
 
 async def _end_wait(request: Request, status: str, signal: str, code: str) -> Result:
-    """Ends a wait of a blue/green deployment by sending it `signal`.
+    """Sends `signal` to a blue/green deployment that is waiting, so that it continues.
 
     Raises AwsError with `code` if the deployment is running but its status is not `status`.
     """
@@ -363,7 +366,10 @@ async def _targets(request: Request) -> dict[str, client.Target]:
 
 
 async def _summaries(request: Request, ids: Sequence[str]) -> list[Result]:
-    """Returns the targets with these names or ARNs. Each has the members of `InstanceTarget` and `InstanceSummary`."""
+    """Returns the status of a deployment's instances whose names or ARNs are in `ids`.
+
+    Each result has the fields of both AWS types, `InstanceTarget` and `InstanceSummary`.
+    """
     found: list[Result] = []
     for name, target in (await _targets(request)).items():
         arn = request.known.all("instance").get(name, {}).get("instanceArn") or arn_of("instance", name)

@@ -148,7 +148,10 @@ async def _delete(request: Request) -> Result:
 
 
 async def delete(request: Request, groups: Sequence[Document], *more: catalog.Change) -> None:
-    """Ends the deployments of groups, deletes the groups, and stores the changes `more`. Rollbacks are not stopped."""
+    """Deletes deployment groups, after stopping their deployments. Running rollbacks are not stopped.
+
+    The catalog changes `more` are stored together with the deletion.
+    """
     async with locked(request, groups):
         await request.commit()
         history = await client.history(request.process)
@@ -247,7 +250,7 @@ def _choose_tag_filters(given: Document, group: Document) -> None:
 
 
 def check_fleets(names: Sequence[str], code: str) -> None:
-    """Raises AwsError with `code` unless the names of the Auto Scaling groups are valid names for fleets."""
+    """Validates the names of Auto Scaling groups, which Sixfold calls fleets. Raises AwsError with `code`."""
     at_most(names, FLEETS_MAX, "Auto Scaling groups", code)
     for name in names:
         if not catalog.NAME.fullmatch(name):

@@ -23,7 +23,7 @@ METRICS = (DEPLOYMENTS, INSTANCES, DURATION)
 
 
 def source(process: Process) -> Source:
-    """Returns the source of the metrics for a gateway."""
+    """Returns the `Source` from which the gateway's `/metrics` gets the metrics of deployments."""
     return Source(METRICS, functools.partial(_samples, process))
 
 

@@ -30,10 +30,10 @@ SHOWN_CHARS_MAX = 200
 
 
 def arn_of(kind: str, name: str) -> str:
-    """Returns the ARN of a CodeDeploy resource for policies.
+    """Returns the ARN of a CodeDeploy resource, for a permission check.
 
-    Its region is always the system's. All regions have the same resources here, so a caller could otherwise avoid a
-    Deny by signing for another region.
+    The ARN always has the system's region, not the request's. All regions share the same resources here. Otherwise a
+    caller could avoid a Deny statement by signing the request for another region.
     """
     return f"arn:aws:codedeploy:{account.REGION}:{account.ACCOUNT}:{kind}:{name}"
 
@@ -98,7 +98,10 @@ class Request(iam.ApiCall):
         return [each for each in self.known.all("group").values() if each["applicationId"] == wanted]
 
     async def commit(self, *changes: catalog.Change, **noted: str) -> None:
-        """Records the call and `noted` in the audit trail, then stores `changes`. So every change has a record."""
+        """Writes this API call to the audit trail, and then stores `changes`.
+
+        This order ensures that every change has an audit record. `noted` has additional values for that record.
+        """
         for _, _, document in changes:
             encoded(document)
         await self.record(noted=noted)
@@ -114,7 +117,7 @@ class Request(iam.ApiCall):
         return list(dict.fromkeys(self.given[member]))
 
     def page_of_names(self, member: str, names: Iterable[str]) -> Result:
-        """Returns the wanted page of `names`, in alphabetical order."""
+        """Sorts `names` alphabetically, and returns the page that the call asks for in the response field `member`."""
         return self.page(member, ((name, name) for name in names))
 
 

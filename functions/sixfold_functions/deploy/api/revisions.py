@@ -1,7 +1,7 @@
-"""Operations for revisions, and for the GitHub tokens with which they are fetched.
+"""CodeDeploy API operations for revisions, and for the GitHub tokens with which revisions are fetched.
 
-The catalog has what was registered. When and where a revision was used comes from the history of deployments, so that a
-deployment of a known revision writes nothing to the catalog.
+The catalog stores the registered revisions. The history of deployments tells when and where each one was used. So
+deploying a known revision writes nothing to the catalog.
 """
 
 from __future__ import annotations
@@ -72,7 +72,10 @@ def location_of(deployment: DeploymentChanged) -> Document:
 
 
 def target_of(newest_first: Iterable[DeploymentChanged]) -> Document | None:
-    """Returns a group's target revision: that of its newest successful deployment, not counting repairs."""
+    """Returns the revision of a deployment group's newest successful deployment.
+
+    Rollbacks do not count, nor do deployments to instances that joined the group.
+    """
     good = (each for each in newest_first if each.status == model.SUCCEEDED and not is_repair(each))
     return next(map(location_of, good), None)
 
@@ -90,7 +93,7 @@ def check_description(request: Request, what: str) -> None:
 
 
 def key_of(application: Document, location: Document) -> str:
-    """Returns the key of a revision in the catalog."""
+    """Returns the key under which an application's revision is stored: `<application id>/<hash of location>`."""
     return f"{application['applicationId']}/{_hash(location)}"
 
 

@@ -112,7 +112,10 @@ _INVALID: Mapping[str, str] = {
 
 
 def register(gateway: Gateway) -> None:
-    """Adds both APIs and the metrics to a gateway. Nothing is loaded or read before the first request."""
+    """Adds the CodeDeploy API, CloudWatch's alarm API and the deployment metrics to a gateway.
+
+    Nothing is loaded or read before the first request.
+    """
     answer = _Api(gateway.process).answer
     codedeploy = (Address("json", "CodeDeploy_20141006"),)
     monitoring = (Address("json", "GraniteServiceVersion20100801"), Address("query", "2010-08-01"))
@@ -122,7 +125,7 @@ def register(gateway: Gateway) -> None:
 
 
 class _Api:
-    """Handles the calls of both APIs for one gateway."""
+    """Handles the calls of CodeDeploy's API and of CloudWatch's API for alarms, for one gateway."""
 
     def __init__(self, process: Process) -> None:
         self._process = process
@@ -150,7 +153,7 @@ class _Api:
 
 
 def _validate(call: Call, shape: StructureShape) -> None:
-    """Raises AwsError with CodeDeploy's own code for the first member that is missing or violates the model."""
+    """Validates a call's parameters. Raises AwsError with CodeDeploy's code for the first missing or invalid one."""
     for name in (*shape.required_members, *_ALSO_REQUIRED.get(call.operation, "").split()):
         if not call.parameters.get(name):
             raise AwsError(*_REQUIRED.get(name, ("InvalidInputException", f"{name} is missing")))

@@ -70,7 +70,10 @@ def _within_limit(before: Tags, added: Tags) -> list[dict[str, str]]:
 
 
 async def _allowed(request: Request, unsupported: str) -> tuple[str, str, Document | None]:
-    """Checks the permission for `ResourceArn`. Returns application name, group name (or "") and catalog entry."""
+    """Checks that the caller may access the application or deployment group in the request's `ResourceArn`.
+
+    Returns the application's name, the group's name (empty for an application), and the stored document.
+    """
     arn = request.given["ResourceArn"]
     parts = _ARN.fullmatch(arn)
     if parts is None:

@@ -511,7 +511,7 @@ class Lines:
 
 
 class Board:
-    """The live table: one row for each instance."""
+    """A table in the terminal that shows the live progress of a deployment, with one row for each instance."""
 
     def __init__(self, deployment: DeploymentChanged) -> None:
         self._deployment = deployment

@@ -281,7 +281,10 @@ def create_fleet(
 
 
 def _fleets(known: Catalog) -> dict[str, dict[str, Any]]:
-    """Returns all fleets by name, including those without an entry. Omits their commands, which may hold secrets."""
+    """Returns all fleets by name, including those that only an instance names and that have no catalog entry.
+
+    Omits the commands of the fleets, which may hold secrets.
+    """
     from sixfold_functions.deploy import fleet as fleets
 
     names = {*known.all("fleet"), *(each.get("fleet", "") for each in known.all("instance").values())} - {""}

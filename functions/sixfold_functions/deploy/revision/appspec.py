@@ -229,7 +229,7 @@ def _script(value: Value) -> Script:
 
 
 def _variables(value: Value | None) -> str:
-    """Returns the variables as YAML in flow style, so that Ansible itself gives them their types."""
+    """Returns an AppSpec's Ansible variables as YAML text (`{name: value}`), so that Ansible decides their types."""
     if value is None or value.empty:
         return "{}"
     pairs = [(yaml.ScalarNode("tag:yaml.org,2002:str", name), each.node) for name, each in value.entries().items()]

@@ -216,10 +216,10 @@ def _first_line(error: Exception) -> str:
 
 
 def _s3_store(bucket: str) -> S3Store:
-    """Opens a bucket with the settings for revisions.
+    """Opens an S3 bucket with the endpoint and credentials that are configured for downloading revisions.
 
-    obstore takes what is not given here from the variables `AWS_*`. These are for the system's backups, which somebody
-    who may only deploy must not be able to read.
+    The library obstore reads missing settings from the environment variables `AWS_*`. Those variables are for the
+    system's backups, and a user who may only deploy must not be able to read backups.
     """
     from obstore.store import S3Store
 
@@ -291,7 +291,7 @@ def token_names(data_dir: Path) -> list[str]:
 
 
 def delete_token(data_dir: Path, name: str) -> None:
-    """Deletes a token. Raises UsageError if there is none with this name."""
+    """Deletes the stored GitHub token `name`. Raises UsageError if there is none."""
     try:
         _token_path(data_dir, name).unlink()
     except FileNotFoundError:
@@ -299,7 +299,7 @@ def delete_token(data_dir: Path, name: str) -> None:
 
 
 def _token_for(data_dir: Path, repository: str) -> str:
-    """Returns the token of a repository, or else that of its owner; empty if there is neither."""
+    """Returns the stored GitHub token for `repository`, or else for its owner; empty if there is neither."""
     paths = (_token_path(data_dir, name) for name in (repository, repository.partition("/")[0]))
     return next((path.read_text() for path in paths if path.exists()), "")
 

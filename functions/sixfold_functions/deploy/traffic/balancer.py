@@ -23,7 +23,7 @@ _POLL_S = 0.1
 
 
 class Balancer(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
-    """One backend of an HAProxy. Raises UsageError for invalid settings."""
+    """The settings of a load balancer, which is one backend in HAProxy. Raises UsageError if they are invalid."""
 
     name: str
     id: str
@@ -70,13 +70,14 @@ class Balancer(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
         return data_dir.absolute() / "deploy" / "balancers" / self.name
 
     def socket_in(self, data_dir: Path) -> str:
-        """Returns the address of the runtime API."""
+        """Returns the address of the socket on which this balancer's HAProxy accepts commands (its runtime API)."""
         return self.socket or str(self.folder(data_dir) / haproxy.SOCKET)
 
     def lock(self, data_dir: Path) -> FileLock:
-        """Returns the lock that blocks changes while a process of Sixfold's HAProxy starts.
+        """Returns the lock that blocks changes to the load balancer while Sixfold starts an HAProxy process.
 
-        Without it, a change could reach only the old process, after the new one has read the configuration.
+        Without the lock, a change could be lost: it could go to the old process after the new one has read the
+        configuration.
         """
         private_files.make_folder(self.folder(data_dir))
         return FileLock(self.folder(data_dir) / "lock")
@@ -97,12 +98,12 @@ def endpoint(address: str, port: int) -> str:
 
 
 def check_of(name: str) -> TrafficChangeRequested:
-    """Returns the request to compare a balancer's HAProxy with the wanted state."""
+    """Creates the event that requests a check: is the HAProxy of load balancer `name` in the wanted state?"""
     return TrafficChangeRequested(balancer=name, instance="", action="check")
 
 
 def requests_after(change: DeployCatalogChanged, known: catalog.Catalog) -> list[TrafficChangeRequested]:
-    """Returns the requests for `deploy.traffic` that a change of the catalog causes.
+    """Returns the requests to load balancers that must follow a change of the deployment catalog.
 
     A deleted instance is removed from all load balancers. A changed load balancer is checked.
     """

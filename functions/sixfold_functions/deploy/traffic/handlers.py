@@ -133,7 +133,10 @@ async def _probe(address: str, balancer: Balancer) -> str:
 
 
 async def _ask_haproxy(balancer: Balancer, pool: Pool, facts: Facts, ctx: Context) -> tuple[Pool, Facts]:
-    """Reads HAProxy's state. Returns `pool` with HAProxy's process ids, and `facts` with its servers or the error."""
+    """Reads HAProxy's state, and returns updated copies of `pool` and `facts`.
+
+    `pool` gets HAProxy's process ids. `facts` gets HAProxy's servers, or the error if HAProxy cannot be read.
+    """
     try:
         pid, live = await balancer.read(ctx.data_dir)
     except haproxy.HAProxyError as error:

@@ -43,7 +43,10 @@ class Reading(NamedTuple):
 
 
 def configuration(wanted: Mapping[str, Server], *, backend: str, health_path: str, drain_s: float) -> bytes:
-    """Returns the configuration of Sixfold's HAProxy. A process that starts with it has the wanted state at once."""
+    """Returns the configuration file for the HAProxy that Sixfold runs, with the servers in `wanted`.
+
+    A process that starts with this file has each server in its wanted state at once.
+    """
     lines = [
         f"  server {name} {each.address} weight {each.weight} {CHECK}{' disabled' * (each.state != 'ready')}\n"
         for name, each in wanted.items()
@@ -137,9 +140,10 @@ def _status(row: dict[str, str]) -> Status:
 
 
 def old_processes(socket: str, pid: int, earlier: Iterable[int] = ()) -> list[int] | None:
-    """Returns the processes that still finish their requests after a reload; None if HAProxy runs elsewhere.
+    """Returns the pids of old HAProxy processes that are still finishing requests after a reload.
 
-    The candidates are the `earlier` processes, and those in the option `-sf` of the process `pid`.
+    It checks the pids in `earlier`, and those in the option `-sf` of the process `pid`. Returns None if HAProxy does
+    not run on this machine.
     """
     tcp, words = TCP_SOCKET.fullmatch(socket), _command_of(pid)
     if not words or (tcp and not re.fullmatch(r"localhost|::1|127\.[0-9.]+", tcp[1])):

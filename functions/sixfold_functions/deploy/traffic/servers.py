@@ -130,7 +130,7 @@ def request(pool: Pool, wanted: TrafficChangeRequested, now_ms: int) -> tuple[Po
 
 
 def report(change: Change, now_ms: int, status: str, message: str) -> list[DeploymentStepReported]:
-    """Returns the report on the end of a change; none if no deployment waits for it."""
+    """Returns the event that tells a deployment how a traffic change ended; an empty list if no deployment waits."""
     asked = change.request
     if asked.action not in _EVENTS or not asked.command_id:
         return []
@@ -161,7 +161,10 @@ class _Next(NamedTuple):
 
 
 def advance(pool: Pool, facts: Facts) -> tuple[Pool, list[DeploymentStepReported]]:
-    """Takes the next step of every change. Returns the new state, and the reports on the changes that have ended."""
+    """Takes the next step for each server that is being added to or removed from a load balancer's traffic.
+
+    Returns the new state of `pool`, and a report for each such change that has ended.
+    """
     passed_ms = max(0, min(facts.now_ms - pool.checked_ms, PAUSE_MS_MAX)) if pool.checked_ms else 0
     servers, reports = dict(pool.servers), []
     up = {name for name, each in (facts.live or {}).items() if each.status == "UP"}
@@ -251,7 +254,7 @@ def _drain(name: str, server: Server, change: Change, facts: Facts, refusal: str
 def commands(pool: Pool, backend: str, live: Mapping[str, Status]) -> list[str]:
     """Returns the commands that bring HAProxy closer to the wanted state; none if it is already in that state.
 
-    Those that take a server out come last, so that a repair never leaves the backend empty.
+    Commands that disable a server come last, so that these changes never leave the backend without servers.
     """
     found = [
         command
@@ -279,7 +282,7 @@ def _commands(path: str, server: Server, live: Status | None) -> list[str]:
 
 
 def is_refusal(command: str, answer: str) -> bool:
-    """Returns whether HAProxy's answer means that it did not execute a command of `commands`."""
+    """Returns whether HAProxy's `answer` means that it did not execute `command`."""
     if command.startswith("enable health") or " addr " in command:
         return False  # the next reading shows the result
     return answer not in ("", "New server registered.", "Server deleted.")

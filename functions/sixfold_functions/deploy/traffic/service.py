@@ -38,10 +38,7 @@ _PR_SET_PDEATHSIG = 1
 
 
 async def current(bus: Bus, registry: TypeRegistry) -> list[dict[str, str]]:
-    """Lists the `deploy.balancer` processes that must run, one for each HAProxy that Sixfold manages.
-
-    Returns the options of each process.
-    """
+    """Returns the options of the `deploy.balancer` processes that must run: one per HAProxy that Sixfold manages."""
     known = await catalog.snapshot(bus, registry)
     return [{"name": name} for name, each in known.all("balancer").items() if not each.get("socket")]
 
@@ -99,7 +96,10 @@ async def run(process: Process) -> None:
 async def _start(
     process: Process, balancer: Balancer, listener: socket.socket, children: list[asyncio.subprocess.Process]
 ) -> None:
-    """Starts an HAProxy process that replaces `children`, and appends it to them. Raises HAProxyError."""
+    """Starts a new HAProxy process that takes over from the old ones in `children`.
+
+    Appends the new process to `children`. Raises HAProxyError.
+    """
     found, folder = await asyncio.to_thread(programs), balancer.folder(process.data_dir)
     prctl = ctypes.CDLL(None).prctl
     async with balancer.lock(process.data_dir).held(process.clock):

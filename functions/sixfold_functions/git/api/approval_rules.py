@@ -57,7 +57,10 @@ def _content(request: Request, member: str, subject: str, before: Document | Non
 
 
 async def _revision(request: Request, *, may_be_old: bool = False) -> PullRequest:
-    """Returns the call's pull request. Raises AwsError if `revisionId` is not its current one."""
+    """Returns the pull request that the API call names.
+
+    Raises AwsError if `revisionId` is not the pull request's current revision, unless `may_be_old` is set.
+    """
     if not request.given["revisionId"]:
         raise AwsError(
             "InvalidRevisionIdException", "A revision ID is required, but the value is either empty or null."
@@ -330,7 +333,7 @@ async def _list_associated(request: Request) -> Result:
 
 
 def _association(request: Request, repository: Repository, template: Document) -> Change:
-    """Returns the change that adds a template to a repository or removes it, as the operation says."""
+    """Returns the catalog change that associates an approval rule template with a repository, or disassociates it."""
     ids = {each["approvalRuleTemplateId"] for each in approval_rules.templates_of(request.known, repository.id)}
     own = {template["approvalRuleTemplateId"]}
     ids = ids - own if "Disassociate" in request.call.operation else ids | own

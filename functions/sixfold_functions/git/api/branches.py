@@ -1,4 +1,4 @@
-"""Branches and the default branch."""
+"""The operations of the CodeCommit API on branches, including the choice of the default branch."""
 
 from __future__ import annotations
 

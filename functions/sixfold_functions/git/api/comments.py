@@ -87,7 +87,7 @@ def _about(request: Request, repository: Repository, subject: str) -> list[Docum
 
 
 async def _add(request: Request, repository: Repository, thread: Document, reply_to: str | None = None) -> Document:
-    """Stores a comment in a thread, unless an earlier attempt of the call has done so. Returns it."""
+    """Stores the request's comment in `thread` and returns the comment. A retried request does not store it twice."""
     subject = thread["pullRequestId"] or thread["afterCommitId"]
     others, content = _about(request, repository, subject), _content(request)
     earlier, attempt = retried(request, others)
@@ -193,7 +193,10 @@ async def _list(request: Request) -> Result:
 
 
 async def _find(request: Request, member: str = "commentId") -> tuple[Repository, Document]:
-    """Returns the comment whose id is in `member`, with its repository, if the caller is allowed. Raises AwsError."""
+    """Returns the repository and the comment whose id is in the request parameter `member`.
+
+    Checks the caller's permission. Raises AwsError.
+    """
     if not (wanted := request.given[member]):
         raise AwsError("CommentIdRequiredException", f"{member} is empty; expected the id of a comment")
     comment = request.known.all(KIND).get(wanted)

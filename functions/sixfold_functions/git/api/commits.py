@@ -33,7 +33,7 @@ _FOLDER_LISTS = {FOLDER: "subFolders", SYMLINK: "symbolicLinks", SUBMODULE: "sub
 
 
 def _reading(answer: Callable[[Request, ObjectDatabase], Result]) -> Operation:
-    """Returns the operation that checks the permission, then runs `answer` in a thread."""
+    """Turns `answer` into an API operation that checks the caller's permission, then runs `answer` in a thread."""
 
     async def operation(request: Request) -> Result:
         return await request.with_objects(await request.repository(), lambda objects: answer(request, objects))
@@ -268,7 +268,7 @@ class Authorship(NamedTuple):
 
 
 def authorship(request: Request, default_message: str) -> Authorship:
-    """Returns the author and message that a call gives. The default author is the caller. Raises AwsError."""
+    """Returns the commit author and message from an API request. The default author is the caller. Raises AwsError."""
     given, principal = request.given, request.call.principal
     name, email = given.get("authorName") or given.get("name", ""), given.get("email", "")
     message = given.get("commitMessage", default_message)

@@ -138,9 +138,9 @@ def _create_commit(given: Mapping[str, Any], objects: ObjectDatabase, tree: Tree
 
 
 def _planned(given: Mapping[str, Any], objects: ObjectDatabase, tree: TreeEditor) -> dict[str, Entry | None]:
-    """Returns the new entry of each changed path; None for a deletion.
+    """Returns the changes that a CreateCommit request asks for: the new tree entry by path, or None for a deletion.
 
-    A `sourceFile` is read from the parent commit.
+    If the request names a `sourceFile` to copy, that file is read from the parent commit.
     """
     puts, deletions, modes = (given.get(member, ()) for member in ("putFiles", "deleteFiles", "setFileModes"))
     if not (puts or deletions or modes):

@@ -1,4 +1,7 @@
-"""Merges of branches, their options and their conflicts. Pull requests merge with `merged_commit` too."""
+"""Operations of the CodeCommit API that merge branches, and report merge options and conflicts.
+
+The operations for pull requests also use this module's function `merged_commit`.
+"""
 
 from __future__ import annotations
 
@@ -86,7 +89,7 @@ def _manual_merge() -> AwsError:
 
 
 def _merge(request: Request, objects: ObjectDatabase, destination: str, source: str) -> Merge:
-    """Merges two commit specifiers.
+    """Merges the commit `source` into `destination`. Each is given as a commit id, a branch or a tag.
 
     As at AWS, a file that both sides changed is a conflict, unless the call asks for a merge line by line.
     """
@@ -175,7 +178,7 @@ def _merge_branches(option: str) -> Operation:
 
 
 def _target_tip(repository: Repository, target: str, *, is_named: bool) -> str:
-    """Returns the commit of the branch that a merge changes. Raises AwsError."""
+    """Returns the newest commit of `target`, the branch to merge into. Raises AwsError if it is not a branch."""
     if not is_named and OID.fullmatch(target):
         raise AwsError("BranchNameRequiredException", "The destination is a commit id; name a targetBranch")
     is_tag = target.startswith("refs/tags/")

@@ -165,7 +165,7 @@ async def _commit(view: View, name: str, revision: str, trail: list[Link]) -> Pa
 
 
 async def _pulls(view: View, repository: str = "") -> list[pull_requests.PullRequest]:
-    """Returns the pull requests that the caller may list and read: the open ones, then the newest others."""
+    """Returns the pull requests that the caller may list and read: first open, then closed ones, each newest first."""
     entries = (await catalog.STORE.read(view.process)).all(pull_requests.KIND).values()
     repositories, names, found = client.open_repositories(view.process), dict[str, str](), []
     for entry in sorted(entries, key=lambda each: (each["closedBy"] is not None, -int(each["id"]))):

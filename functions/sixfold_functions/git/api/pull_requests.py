@@ -37,7 +37,7 @@ _NOT_SATISFIED = "PullRequestApprovalRulesNotSatisfiedException"
 
 
 def actor_of(request: Request) -> Actor:
-    """Returns the caller."""
+    """Returns the name and ARN of the user or role that made the request."""
     principal = request.call.principal
     assert principal is not None
     return Actor(f"{principal.kind}:{principal.name}", iam.session_arn(request.session))
@@ -249,7 +249,7 @@ def _branch(repository: Repository, name: str) -> tuple[str, str]:
 
 
 def _apply_templates(known: Catalog, pull: PullRequest) -> None:
-    """Adds a rule for each of the repository's templates that applies to the destination branch."""
+    """Adds approval rules to a pull request: one for each repository template that covers its destination branch."""
     service = Actor("", "codecommit.amazonaws.com")
     for template in approval_rules.templates_of(known, pull.repository_id):
         content = template["approvalRuleTemplateContent"]
@@ -273,7 +273,7 @@ def arn_filter(request: Request, member: str) -> str | None:
 
 
 def page_size(request: Request, default: int = 1000, limit: int = 1000) -> int:
-    """Returns `maxResults`. Raises AwsError if it is out of range."""
+    """Returns the page size that the call asks for in `maxResults`. Raises AwsError if it is out of range."""
     size: int = request.given.get("maxResults", default)
     if not 1 <= size <= limit:
         raise AwsError("InvalidMaxResultsException", f"A valid limit is between 1 and {limit}")

@@ -240,7 +240,7 @@ async def _checked_triggers(request: Request) -> Sequence[Trigger]:
 
 
 async def _allow_destination(request: Request, arn: str) -> None:
-    """Checks that the caller's policies allow the use of a destination.
+    """Checks that the caller's policies allow sending to `arn`, the topic or function that a trigger notifies.
 
     AWS checks the destination's resource policy instead, but Sixfold has no such policies.
     """
@@ -259,7 +259,7 @@ async def _allow_destination(request: Request, arn: str) -> None:
 
 
 def _destinations(wanted: Sequence[Trigger]) -> dict[str, str]:
-    """Returns the destinations for the audit trail. The custom data is left out, because it may be secret."""
+    """Returns the triggers' destination ARNs for the audit trail, without their custom data, which may be secret."""
     return {f"destinationArn.{index}": each["destinationArn"] for index, each in enumerate(wanted, 1)}
 
 

@@ -57,7 +57,7 @@ class Repository(NamedTuple):
     """Its entry in the catalog; empty if it has the defaults."""
 
     def tip(self, ref: str) -> str:
-        """Returns the id that a full ref points to; empty if there is no such ref. Reads files."""
+        """Returns the object id of a ref such as `refs/heads/main`; empty if there is none. Reads from disk."""
         return object_database.read_ref(self.path, ref)
 
 
@@ -99,7 +99,10 @@ class Request(iam.ApiCall):
             return None
 
     async def allow_repository(self, name: str, *, action: str = "", ref: str = "") -> Repository | None:
-        """Checks the permission for a repository, and for changing its `ref`. Returns the repository if it exists."""
+        """Checks the caller's permission for the repository `name`, and for changing `ref` if that is given.
+
+        Returns the repository, or None if it does not exist.
+        """
         found = self.find(name)
         tags = found.settings.get("tags", {}) if found else {}
         await self.allow(access.arn(name), action=action, tags=tags, context={access.REFERENCES: (ref,)} if ref else {})
@@ -126,7 +129,7 @@ class Request(iam.ApiCall):
             await self.allow_repository(repository.name, action=protection.PROTECT)
 
     async def with_objects(self, repository: Repository, work: Callable[[ObjectDatabase], T]) -> T:
-        """Returns the result of `work`, which runs in a thread with the objects of a repository."""
+        """Calls `work` in a thread, with the git object database of `repository`. Returns its result."""
 
         def run() -> T:
             with object_database.opened(self.repositories, repository.name) as objects:
@@ -149,7 +152,7 @@ class Request(iam.ApiCall):
         return repository._replace(settings=document)
 
     async def check_move(self, repository: Repository, ref: str, change: protection.Change) -> None:
-        """Raises RefusedError if `move` would refuse this change, for example because `ref` is protected.
+        """Raises RefusedError if `ref` may not be changed in this way, for example because it is protected.
 
         Call it before storing git objects, so that a refused change stores none.
         """
@@ -214,7 +217,7 @@ Operation = Callable[[Request], Awaitable[Result]]
 
 
 def commit_of(objects: ObjectDatabase, specifier: str) -> Commit:
-    """Returns the commit of an id, a branch, a tag or a full ref. Raises AwsError."""
+    """Returns the commit that `specifier` names: a commit id, a branch, a tag or a full ref. Raises AwsError."""
     if not specifier:
         raise AwsError("InvalidCommitException", "The commit specifier is empty; expected an id, a branch or a tag")
     found = objects.resolve(specifier)
@@ -228,7 +231,7 @@ def commit_of(objects: ObjectDatabase, specifier: str) -> Commit:
 
 
 def object_id(text: str, code: str) -> str:
-    """Returns a full id in lower case. Raises AwsError with `code` for any other text."""
+    """Returns `text` in lower case if it is a full git object id. Otherwise raises AwsError with `code`."""
     if not OID.fullmatch(text.lower()):
         raise AwsError(code, f"{text[:SHOWN_CHARS_MAX]} is not a valid git object ID")
     return text.lower()

@@ -128,7 +128,7 @@ async def _run(request: Request, model: OperationModel) -> Result:
 
 
 def _declared(model: OperationModel, *codes: str) -> str:
-    """Returns the first `<code>Exception` that the API model declares for an operation; empty if there is none."""
+    """Returns the first of `codes` that AWS declares for the operation, with the suffix `Exception`; empty if none."""
     known = {each.name for each in model.error_shapes}
     return next((f"{code}Exception" for code in codes if f"{code}Exception" in known), "")
 

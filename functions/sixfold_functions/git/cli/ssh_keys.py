@@ -111,7 +111,7 @@ async def ssh_server(ctx: typer.Context) -> dict[str, str]:
 
 
 class _Iam:
-    """The IAM API of the running gateway. Raises UsageError if there is none."""
+    """A client for the IAM API of the running gateway. Creating it raises UsageError if no gateway runs."""
 
     def __init__(self, ctx: typer.Context) -> None:
         import botocore.config

@@ -53,7 +53,7 @@ def sha256(content: str) -> str:
 
 
 def templates_of(known: Documents, repository_id: str) -> list[Document]:
-    """Returns the templates that are associated with a repository."""
+    """Returns the approval rule templates that are associated with a repository."""
     ids = known.all(ASSOCIATION).get(repository_id, {}).get("templateIds", ())
     return [known.all(TEMPLATE)[each] for each in ids if each in known.all(TEMPLATE)]
 

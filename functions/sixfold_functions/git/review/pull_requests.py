@@ -37,7 +37,7 @@ class Actor(msgspec.Struct, frozen=True):
 
     @property
     def person(self) -> str:
-        """The name under which a protection counts approvals.
+        """The name of the person behind this actor, used to count the approvals that a protected branch requires.
 
         All sessions of a role count as one person, because callers choose session names freely. For the same reason,
         all federated users count as one person.
@@ -183,7 +183,7 @@ class PullRequest(msgspec.Struct, kw_only=True, rename="camel", dict=True):
 
 
 def load(document: Document, repository: str = "") -> PullRequest:
-    """Returns a copy of a catalog entry. `repository` is the current name of its repository."""
+    """Converts a stored document to a `PullRequest`. `repository`, if given, replaces the stored repository name."""
     return msgspec.convert({**document, "repository": repository or document["repository"]}, PullRequest)
 
 
@@ -200,7 +200,7 @@ def current_name(repositories: client.GitRepositories, entry: Document) -> str:
 
 
 def of_repository(known: Documents, repository_id: str) -> Iterator[Document]:
-    """Yields the entries of a repository's pull requests."""
+    """Yields the stored documents of all pull requests of a repository."""
     return (each for each in known.all(KIND).values() if each["repositoryId"] == repository_id)
 
 

@@ -46,7 +46,7 @@ class NewStatus(msgspec.Struct, frozen=True):
 
 
 class _Call:
-    """A request about one repository."""
+    """An HTTP request to the code review routes of one repository, with its caller and its permission checks."""
 
     def __init__(self, process: Process, recorder: iam.Recorder, request: Request, operation: str) -> None:
         self.process = process
@@ -58,9 +58,9 @@ class _Call:
         self.api = iam.ApiCall(process, call, recorder)
 
     async def allow(self, action: str, context: Mapping[str, tuple[str, ...]] | None = None) -> str:
-        """Checks a permission, and returns the id of the repository.
+        """Checks that the caller may perform `action` on the repository, and returns the repository's id.
 
-        Only an allowed caller learns that a repository does not exist.
+        The permission is checked first, so that a caller without it cannot find out whether the repository exists.
         """
         try:
             tags = (await catalog.STORE.read(self.process)).repository(self.repositories.id_of(self.name)).get("tags")

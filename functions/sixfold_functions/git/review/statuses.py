@@ -49,7 +49,7 @@ class Statuses:
 
 
 class _Open:
-    """The statuses that one process keeps up to date."""
+    """One process's copy of the commit statuses, with the topic reader that keeps it up to date."""
 
     def __init__(self, process: Process) -> None:
         self.statuses = Statuses()

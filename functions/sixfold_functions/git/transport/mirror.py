@@ -82,7 +82,8 @@ class Mirror:
     async def update(self, refs: Collection[str] | None, *, actor: str, options: Sequence[str] = ()) -> None:
         """Sets `refs` (None: all) to their values at the remote, and publishes `git.pushed` for each change.
 
-        Protections do not apply, because the remote has its own. After a crash, the same call completes the work.
+        Branch and tag protections are not checked, because the remote has its own. After a crash, call it again with
+        the same arguments to complete the update.
         """
         process, repositories, name = self._process, self._repositories, self._name
         if (await catalog.STORE.read(process)).repository(repositories.id_of(name)).get("archived"):

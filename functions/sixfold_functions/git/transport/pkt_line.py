@@ -154,11 +154,11 @@ class ReportBuffer:
         self._held.append(data)
 
     def release(self) -> bytes:
-        """Returns the report. Call it after the events are published."""
+        """Returns git's buffered report of the push. Call it only after the push's events are published."""
         return b"".join(self._held) + self._packets.rest
 
     def refuse(self, message: str) -> bytes:
-        """Returns an error message to send instead of the report."""
+        """Returns an error message for the git client, to send instead of git's report on the result of the push."""
         if self.side_band:
             return band(ERROR_BAND, message) + FLUSH
         return packet(f"unpack {message}\n".encode()) + FLUSH

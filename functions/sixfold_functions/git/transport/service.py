@@ -124,7 +124,7 @@ class Child:
     async def beside(self, work: Coroutine[None, None, None]) -> AsyncIterator[asyncio.Task[None]]:
         """Runs `work` as a task during the `with` block and cancels it at the end.
 
-        If `work` fails, the process is ended, which ends its output as well.
+        If `work` fails, the child process gets SIGTERM, so that its output ends too.
         """
 
         def finished(task: asyncio.Task[None]) -> None:
@@ -141,7 +141,7 @@ class Child:
 
 
 def status_of(error: errors.SixfoldError) -> int:
-    """Returns the HTTP status for an error of this module."""
+    """Returns the HTTP status code for an error in a git fetch or push; 500 for an unexpected error."""
     if isinstance(error, RequestError):
         return error.status
     return next((status for kind, status in _STATUS if isinstance(error, kind)), 500)
@@ -334,7 +334,7 @@ class GitService:
         *,
         may_force: bool,
     ) -> None:
-        """Passes the push to git. Holds back its report until the events are published."""
+        """Passes a push to git. The client gets the result only after the push events are published."""
         principal, name, refs = exchange.principal, exchange.repository, commands.refs
         pusher = f"{principal.kind}:{principal.name}" if principal is not None else ""
         if deleted := [ref for ref, change in commands.changes if change == "delete"]:

@@ -43,7 +43,7 @@ log = structlog.get_logger()
 
 
 class SshServer:
-    """The listening server with its connections."""
+    """The SSH server for git, with its open connections."""
 
     def __init__(self, process: Process, service: GitService, gateway_url: str) -> None:
         self.process = process

@@ -70,7 +70,7 @@ class LfsTokens:
         return "Basic " + base64.b64encode(f"{_USER}{key_id}:{token}".encode()).decode()
 
     async def principal(self, user: str, password: str, scope: Scope, _: Signer) -> Principal | None:
-        """Returns the user to whom the token was issued, or None."""
+        """Returns the user who got the LFS token `password` over SSH; None if the token is invalid or has expired."""
         if not user.startswith(_USER) or not host_key_file(self._process.data_dir).exists():
             return None
         key_id, token, place = user.removeprefix(_USER), _TOKEN.fullmatch(password), _LFS_PATH.fullmatch(scope["path"])

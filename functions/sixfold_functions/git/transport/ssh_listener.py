@@ -33,7 +33,10 @@ log = structlog.get_logger()
 
 
 class SshListener:
-    """Runs the SSH server. If a data folder has several gateways, the first one that sees a key runs it."""
+    """Runs the SSH server for Git, as soon as any user has an SSH key.
+
+    If several gateways share a data folder, only the first one that sees a key runs the server.
+    """
 
     def __init__(self, process: Process, service: GitService, gateway_url: str) -> None:
         self._process = process
@@ -45,7 +48,7 @@ class SshListener:
         self._server: SshServer | None = None
 
     async def run(self) -> None:
-        """Waits for the first key, and then serves until cancelled."""
+        """Waits until an IAM user has an SSH key, and then runs the SSH server until cancelled."""
         opened = await self._process.resources.get(iam.open_directory)
         opened.on_ssh_key.append(self._wanted.set)
         try:

@@ -109,7 +109,7 @@ class _Kind:
         return OperationResult(operation.page(ask, "AttachedPolicies", arns, _attached_told))
 
     def operations(self, operation: Callable[..., Operation]) -> dict[str, Operation]:
-        """Returns the operations by their AWS names."""
+        """Returns the IAM API operations on the policies of users, groups or roles, by their AWS names."""
         name = self._name
         return {
             f"Put{name}Policy": operation(self.put, changes=True),

@@ -101,7 +101,7 @@ UrlArgument = Annotated[str, typer.Argument(help="URL of the issuer, identical t
 
 @asynccontextmanager
 async def _process(ctx: typer.Context) -> AsyncIterator[Process]:
-    """Opens a process and creates the IAM topics.
+    """Opens a `Process` with a connection to the bus, and creates the IAM topics.
 
     Issuers can therefore be registered before the system's first start.
     """

@@ -68,9 +68,9 @@ class JwksClient:
     async def with_keys(
         self, issuers: Mapping[str, oidc.Issuer], unverified: oidc.Unverified
     ) -> Mapping[str, oidc.Issuer]:
-        """Returns `issuers` with the keys that are needed to verify this token.
+        """Returns `issuers` with the public keys that are needed to verify the token `unverified`.
 
-        Raises IamApiError (IDPCommunicationError) if they cannot be fetched.
+        Raises IamApiError (IDPCommunicationError) if the keys cannot be fetched.
         """
         issuer = issuers.get(unverified.issuer)
         if issuer is None or not issuer.fetched:

@@ -154,7 +154,7 @@ _REGISTERED = {"iss", "aud", "exp", "iat", "nbf", "jti"}
 
 
 class Issuer(NamedTuple):
-    """A registered issuer with the accepted audiences and its keys."""
+    """A registered issuer of OIDC tokens: its URL, the audiences that its tokens may name, and its public keys."""
 
     url: str
     audiences: tuple[str, ...]

@@ -76,7 +76,7 @@ class TokenReplayCache:
             del self._first[oldest.token]
 
     async def close(self) -> None:
-        """Stops reading the topic."""
+        """Stops reading the topic that lists the used tokens."""
         await self._follower.close()
 
 
@@ -219,7 +219,7 @@ class Sts:
         return caller_of(call, int(self._process.clock.now()))
 
     async def close(self) -> None:
-        """Writes pending records and stops reading topics."""
+        """Writes the pending audit records of rejected calls, and stops reading topics."""
         await self._refusals.close()
         await self._once.close()
 
@@ -267,7 +267,7 @@ class Sts:
         return credentials
 
     async def refused(self, call: UnknownOperation, fault: AwsError) -> None:
-        """Records a call that does not match any operation. Raises AwsError if that fails."""
+        """Writes a call of an unknown STS operation to the audit trail. Raises AwsError if the write fails."""
         who = call.principal
         called = IamCallRecorded(
             call_id=call.request_id,

@@ -339,7 +339,7 @@ LONG = 20_000
 
 
 class Trail(NamedTuple):
-    """All entries and checkpoints, in the order of their topics."""
+    """The whole audit trail: all its entries and checkpoints, in the order in which their topics store them."""
 
     entries: list[AuditRecordAppended]
     checkpoints: list[AuditCheckpointed]

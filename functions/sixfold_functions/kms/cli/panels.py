@@ -16,7 +16,7 @@ from sixfold.dashboard.blocks import Block, Cell, Code, Facts, Note, Page, Table
 from sixfold.dashboard.panel import Panel, View
 from sixfold.gateway.aws.service import AwsError
 from sixfold_functions.kms import key_store
-from sixfold_functions.kms.engine import open_desk
+from sixfold_functions.kms.engine import open_engine
 
 KEYS_MAX = 50
 """Keys on a page. Each takes one call."""
@@ -36,9 +36,9 @@ async def _if_allowed(view: View, region: str, operation: str, **given: Any) -> 
 
 
 async def _show(view: View) -> Page:
-    desk = await view.process.resources.get(open_desk)
-    await desk.catch_up(0.0)
-    regions = sorted(each.name for each in desk.ring.regions()) or [key_store.REGION]
+    engine = await view.process.resources.get(open_engine)
+    await engine.catch_up(0.0)
+    regions = sorted(each.name for each in engine.ring.regions()) or [key_store.REGION]
     region = view.query.get("region", regions[0])
     if region not in regions:
         raise AwsError("NotFoundException", f"expected a region with keys, found {region[:64]!r}")

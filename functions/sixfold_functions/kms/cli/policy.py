@@ -23,12 +23,12 @@ from sixfold_functions.policy import condition_keys
 from sixfold_functions.policy import explain as policy_explain
 from sixfold_functions.policy.document import MalformedPolicyError, Principal, Request, permission
 from sixfold_functions.policy.explain import Finding
-from sixfold_functions.root_key.file_format import WrappingKeys
+from sixfold_functions.root_key.file_format import DomainKeys
 
 # Explanation of a decision, with all statements of the caller's policies, the key policy and the grants. The decision
 # itself is made by `authorization.py`.
 
-SHUT = WrappingKeys(b"", "")
+SHUT = DomainKeys(b"", "")
 """Empty domain keys. An explanation does not decrypt key material."""
 OF_NAMES = frozenset({"CreateAlias", "DeleteAlias", "UpdateAlias"})
 """Operations on aliases. They are explained for the alias if the resource is an alias, otherwise for the key."""

@@ -154,7 +154,7 @@ def list_retirable_grants(call: Call) -> Outcome:
 
 def _described(call: Call, grant: GrantChanged) -> dict[str, Any]:
     def shown(arn: str) -> str:
-        """Returns the ARN, or the unique id if the principal was deleted."""
+        """Returns the name to show for a grant's principal: its ARN, or its unique id if the principal was deleted."""
         unique_id = grant.principal_ids.get(arn)
         return arn if unique_id in (None, call.service.identify(arn)) else unique_id
 
@@ -224,7 +224,7 @@ def _of(call: Call, key_id: str) -> GrantChanged:
 
 
 def revoke_grant(call: Call) -> Outcome:
-    """Handles RevokeGrant. Allowed by policies only."""
+    """Handles RevokeGrant. Only a policy can allow this operation; a grant cannot."""
     key = authorization.use(call)
     grant = _of(call, key.key_id)
     authorization.dry_run(call)

@@ -18,7 +18,7 @@ from sixfold_functions.kms.authorization import Call, KmsApiError, Outcome, inva
 from sixfold_functions.kms.crypto import asymmetric, ciphertext
 from sixfold_functions.kms.key_store import MaterialInfo
 from sixfold_functions.kms.operations import keys
-from sixfold_functions.root_key.file_format import WrappingKeys
+from sixfold_functions.root_key.file_format import DomainKeys
 
 # The owner encrypts the material with an RSA key that is created for this import.
 #
@@ -56,12 +56,12 @@ class Parameters(msgspec.Struct, frozen=True, array_like=True):
         return f"Parameters({self.algorithm})"
 
 
-def token(domain: WrappingKeys, arn: str, parameters: Parameters, entropy: Callable[[int], bytes]) -> bytes:
+def token(domain: DomainKeys, arn: str, parameters: Parameters, entropy: Callable[[int], bytes]) -> bytes:
     """Creates the import token for the KMS key `arn`. It contains `parameters` in encrypted form."""
     return key_store.sealed(domain, msgspec.msgpack.encode(parameters), _context(arn), entropy)
 
 
-def read(domain: WrappingKeys, arn: str, given: bytes, now_ms: int) -> Parameters:
+def read(domain: DomainKeys, arn: str, given: bytes, now_ms: int) -> Parameters:
     """Decrypts an import token for the KMS key `arn`. Raises TokenError if it is invalid or has expired."""
     try:
         found = msgspec.msgpack.decode(key_store.opened(domain, given, _context(arn)), type=Parameters)

@@ -63,9 +63,10 @@ def _first_start_ms(process: Process, database: DatabaseDefined) -> int:
 
 
 async def _check(process: Process, database: DatabaseDefined, last: DatabaseBackupChecked | None) -> None:
-    """Checks the backup by restoring it, unless nothing has changed since the recent, successful check `last`.
+    """Checks the backup by restoring it.
 
-    Skips an external server that has no snapshot yet: `sixfold mysql protect` makes its first one.
+    Does nothing if the check `last` was recent and successful, and nothing has changed since. Also skips an external
+    server that has no snapshot yet: `sixfold mysql protect` makes its first one.
     """
     from sixfold_functions.mysql import keys  # the log's backup needs neither these modules nor KMS
     from sixfold_functions.mysql.backup import cycle, snapshots

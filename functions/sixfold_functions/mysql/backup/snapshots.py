@@ -57,7 +57,10 @@ def empty(folder: Path) -> None:
 
 
 def _copy_kept(data_dir: Path, snapshot: volumes.Snapshot, data: Path) -> bool:
-    """Copies the files of `snapshot` to `data` if a database on this machine has kept them. Returns whether it did."""
+    """Copies the files of `snapshot` to `data` from a local copy, if a database on this machine has one.
+
+    Returns whether the files were copied.
+    """
     for folder in topics.folder_of(data_dir, "").glob("*/"):
         if (kept := folder / _kept_name(snapshot)).is_dir():
             with contextlib.suppress(OSError):
@@ -148,7 +151,10 @@ class _StoredLog(Log):
 
 
 async def replay(process: Process, volume: str, keys: Keys, engine: Engine, start: Position, end: Position) -> None:
-    """Makes the running `engine`, which is at `start` or later, apply the backup's log up to `end`."""
+    """Makes the running MariaDB server `engine` apply the backed-up log up to the position `end`.
+
+    The server must already be at the position `start` or later.
+    """
     log = _StoredLog(process, volume, keys, start, end)
     feed = Feed(log, keys, "127.0.0.1")
 
@@ -236,7 +242,10 @@ def _plaintexts(data: Path) -> Iterator[bytes]:
 
 
 async def pack(data: Path, keys: Keys, gtid: str) -> AsyncIterator[bytes]:
-    """Yields the snapshot of the data directory `data`, whose last transaction is `gtid`. Raises OSError."""
+    """Yields the bytes of an encrypted snapshot of MariaDB's data directory `data`. Raises OSError.
+
+    `gtid` is the last transaction in that directory.
+    """
     yield (identity := os.urandom(_ID_BYTES))
     frames = map(keys.seal, _purposes(identity, gtid), _plaintexts(data))
     while frame := await asyncio.to_thread(next, frames, b""):
@@ -262,7 +271,10 @@ class _Reader:
 
 
 async def unpack(parts: AsyncIterator[bytes], keys: Keys, gtid: str, data: Path) -> None:
-    """Reverses `pack` into the empty folder `data`. Raises DamagedSnapshotError or OSError."""
+    """Decrypts the `parts` of a snapshot, and writes its files into the empty folder `data`.
+
+    Raises DamagedSnapshotError or OSError.
+    """
     reader = _Reader(parts)
     purposes = _purposes(await reader.take(_ID_BYTES), gtid)
 

@@ -107,7 +107,7 @@ async def _up(ctx: typer.Context, name: str, changes: dict[str, Any], kms_key: s
 async def _change(
     process: Process, former: DatabaseDefined, database: DatabaseDefined, others: list[DatabaseDefined]
 ) -> None:
-    """Stores new settings, and stops the processes that have to start again or are no longer needed."""
+    """Stores a database's new settings, and stops or restarts the processes that the change affects."""
     name = database.name
     if (former.host, former.port) != (database.host, database.port):
         await creation.remove_processes(process, [f"mysql.endpoint.{name}"])

@@ -44,7 +44,7 @@ KmsKey = Annotated[str, typer.Option("--kms-key", help="KMS key that encrypts it
 
 
 class Access(msgspec.Struct, frozen=True, kw_only=True):
-    """The connection details of a database for clients. The password is only in the files that they name."""
+    """The details that a client needs to connect to a database. It has paths of password files, not the password."""
 
     name: str
     dsn: str
@@ -67,7 +67,7 @@ def progress(text: str) -> Iterator[None]:
 
 
 def prepare(ctx: typer.Context) -> None:
-    """Finds or fetches MariaDB, and starts the system unless it runs. Ends the command if that fails."""
+    """Makes sure that MariaDB is installed and that Sixfold is running. Exits the command if either step fails."""
     try:
         with progress("looking for MariaDB; fetching it from Debian's packages takes about a minute, once"):
             engine.programs()
@@ -156,7 +156,7 @@ async def remove_processes(process: Process, names: Collection[str]) -> None:
 
 
 def write_access(process: Process, database: DatabaseDefined, keys: Keys) -> Access:
-    """Writes the files that clients need, with mode 0600."""
+    """Writes the password, CA certificate and option files that MySQL clients need to connect, with mode 0600."""
     folder, user = topics.folder_of(process.data_dir, database.name), server.ADMIN
     host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(database.host, database.host)  # noqa: S104 (nothing listens here)
     schema, ca_file = topics.schema_of(database), folder / "ca.pem"

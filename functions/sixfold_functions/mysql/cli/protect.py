@@ -173,12 +173,12 @@ def _drawn(outcome: Outcome) -> RenderableType:
 
 
 def verdict(found: client.DatabaseStatus) -> Text:
-    """Returns a short text that says whether an external server is protected."""
+    """Returns a short status text: whether Sixfold protects the commits of the user's own MariaDB server."""
     return Text("yours, NOT PROTECTED", style="bold red") if found.problem else Text("yours, protected", style="green")
 
 
 def drawn_status(found: client.DatabaseStatus) -> RenderableType:
-    """Draws the status of a database that protects a server."""
+    """Formats for the terminal the status of a user's own MariaDB server whose binlog Sixfold records."""
     table = Table("server", "role", "", box=None)
     for each in found.servers:
         role = {election.PRIMARY: "recorder", election.REPLICA: "standby"}.get(each.role, each.role)
@@ -314,7 +314,10 @@ def _option_file(**options: object) -> bytes:
 async def _load(
     copy: engine.Engine, secrets: keys.Keys, server: ExternalPrimary, password: str, show: Callable[[int], None]
 ) -> None:
-    """Pipes `mariadb-dump` of `server` into `copy`. Calls `show` with the bytes so far."""
+    """Loads a dump of `server` (`mariadb-dump`) into the database server `copy`, through a pipe.
+
+    Calls `show` with the number of bytes copied so far.
+    """
     async with contextlib.AsyncExitStack() as stack:
         ca_file = stack.enter_context(keys.memory_file(server.ca_pem.encode()))
 
@@ -359,7 +362,10 @@ async def _end(child: asyncio.subprocess.Process) -> None:
 
 
 async def release(process: Process, database: DatabaseDefined, *, force: bool) -> None:
-    """Turns semi-synchronous commits off on a protected server. A failure raises DatabaseError, except with `force`."""
+    """Turns semi-synchronous commits off on the database's external server, so that they no longer wait for Sixfold.
+
+    A failure raises DatabaseError, unless `force` is set.
+    """
     if (server := database.external) is None:
         return
     try:

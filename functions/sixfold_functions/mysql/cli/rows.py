@@ -179,7 +179,10 @@ async def _check_new(process: Process, database: DatabaseDefined, topic: str) ->
 
 
 async def _store(process: Process, database: DatabaseDefined, subscriptions: list[RowSubscription]) -> None:
-    """Stores the subscriptions and restarts the process `mysql.rows`. The restart also retries stopped tables."""
+    """Stores which tables publish their rows as events, and restarts the process `mysql.rows`.
+
+    The restart also retries the tables whose publishing had stopped.
+    """
     name = f"mysql.rows.{database.name}"
     await topics.define(process, msgspec.structs.replace(database, rows=subscriptions))
     await creation.remove_processes(process, [name])

@@ -107,7 +107,10 @@ class BinlogServer:
                 connection.close()
 
     async def _greet(self, peer: socket.socket, seed: bytes) -> protocol.Connection:
-        """Begins TLS. It uses the bare socket, because a stream would read the client's TLS hello too early."""
+        """Sends the MySQL greeting to a replica and starts TLS.
+
+        It uses the raw socket, because an asyncio stream would read the client's TLS hello too early.
+        """
         loop, flags = asyncio.get_running_loop(), protocol.CAPABILITIES | protocol.CLIENT_SSL
         middle = struct.pack("<I8sxHBHHB10x", 1, seed[:8], flags & 0xFFFF, protocol.UTF8MB4, 2, flags >> 16, 21)
         greeting = b"\x0a" + binlog.VERSION + b"\0" + middle + seed[8:] + b"\0" + protocol.NATIVE_PASSWORD + b"\0"
@@ -138,7 +141,10 @@ class BinlogServer:
         return user
 
     async def _request(self, connection: protocol.Connection) -> tuple[Gtid, bytes]:
-        """Answers a replica's queries. Returns its position, and the bytes that it expects before each event."""
+        """Answers a replica's queries until it requests the binlog.
+
+        Returns the GTID after which the replica wants events, and the prefix that it expects before each event.
+        """
         after, prefix = None, b"\0"
         while (packet := await connection.receive())[0] != protocol.COM_BINLOG_DUMP:
             if packet[0] == protocol.COM_QUIT:

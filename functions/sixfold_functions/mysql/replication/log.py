@@ -36,7 +36,7 @@ _HEADER = struct.Struct(f">B?I{SALT_BYTES}s12sQIIQIIQ")
 
 
 class Header(NamedTuple):
-    """The unencrypted part of a record."""
+    """The unencrypted header of a volume record that holds binlog events."""
 
     last: bool
     """Whether the record is the last one of its run."""
@@ -102,9 +102,9 @@ Deliver = Callable[[Batch], Awaitable[None]]
 
 
 class Decoder:
-    """Decrypts a volume's records into batches of binlog events. Skips the transactions up to and including `wanted`.
+    """Decrypts a volume's records into batches of binlog events, starting after the transaction `wanted`.
 
-    `position` is the GTID before the first record. If a transaction takes several records, they wait in the file
+    `position` is the GTID before the first record. If a transaction spans several records, these are kept in the file
     `spool`, still encrypted, until the last one arrives.
     """
 
@@ -119,9 +119,9 @@ class Decoder:
         self._check(position)
 
     def _check(self, gtid: Gtid) -> None:
-        """Notes whether the skipped transaction `gtid` is `wanted`, the one after which reading begins.
+        """Checks a skipped transaction: sets `is_verified` if `gtid` is the one after which the caller wants to read.
 
-        Raises PositionError if the log has another transaction in the place of `wanted`.
+        Raises PositionError if the log has a different transaction in the place of that one.
         """
         if gtid.sequence >= self._wanted.sequence and gtid != self._wanted:
             raise PositionError(
@@ -131,7 +131,11 @@ class Decoder:
         self.is_verified = gtid == self._wanted
 
     def batches(self, record: bytes, lsn: int) -> Iterator[Batch]:
-        """Yields the batches that `record` completes. Raises PositionError, or DatabaseError for a changed record."""
+        """Decrypts a volume's `record` and yields batches of binlog events.
+
+        If a transaction takes several records, nothing is yielded until its last record. Raises PositionError, or
+        DatabaseError if a record was altered.
+        """
         header = header_of(record)
         if header.last and not header.place:
             yield Batch(self._select(bytearray(self._decrypt(record))), header.after, lsn, header.at_ms)
@@ -182,10 +186,11 @@ class Log:
         return clocks.now_ms(self._process.clock)
 
     async def follow(self, after: Gtid, deliver: Deliver) -> None:
-        """Calls `deliver` with all transactions after `after`, until it is cancelled or `deliver` raises an error.
+        """Calls `deliver` with each batch of transactions that follow the GTID `after`.
 
-        The first call proves that `after` is durable; its batch may be empty. Waits while the volume is unavailable or
-        does not have `after` yet. Raises PositionError and the errors of `VolumeReplica`.
+        Runs until it is cancelled or `deliver` raises an error. The first call proves that `after` is durable; its
+        batch may be empty. Waits while the volume is unavailable or does not have `after` yet. Raises PositionError and
+        the errors of `VolumeReplica`.
         """
         process = self._process
         lsn, position = await self.find(after)
@@ -212,11 +217,11 @@ class Log:
                 await replica.ended()
 
     async def find(self, gtid: Gtid | None = None) -> tuple[int, Gtid]:
-        """Returns the LSN and the GTID after which to read the log, to get all transactions after `gtid`.
+        """Returns the position (LSN, GTID) after which to read the log, to get all transactions after `gtid`.
 
-        That is the latest position where a record ends with a complete transaction that is not after `gtid`. Without
-        `gtid`, returns the end of the log. If the volume has deleted that position, returns the start of the log. Waits
-        while the volume is unavailable.
+        The position is the end of a record that completes a transaction: the latest such end at or before `gtid`. If
+        the volume has deleted that position, returns the start of the log. Without `gtid`, returns the end of the log.
+        Waits while the volume is unavailable.
         """
         process = self._process
         async with volumes.VolumeClient(
@@ -230,9 +235,9 @@ class Log:
     async def search(
         self, nodes: volumes.NodeClient, epoch: int, durable_lsn: int, gtid: Gtid | None = None
     ) -> tuple[int, Gtid]:
-        """Finds the position of `gtid` as `find` does, by a binary search in the records up to `durable_lsn`.
+        """Returns the LSN and the GTID after which to read the log, to get all transactions after `gtid`.
 
-        Raises NodeUnavailableError.
+        Uses a binary search in the records up to `durable_lsn`. Raises NodeUnavailableError.
         """
 
         async def header(lsn: int) -> Header | None:
@@ -257,5 +262,5 @@ class Log:
         return high - found.place - 1, found.before
 
     async def _gtid_of_snapshot(self, lsn: int) -> Gtid:
-        """Returns the GTID at `lsn` after the volume has deleted that record. A snapshot's label is its GTID."""
+        """Returns the GTID at `lsn` from the label of the snapshot taken there. Used if that record was deleted."""
         return binlog.parse_gtid((await volumes.Snapshots(self._process, self.volume).get(lsn)).label)

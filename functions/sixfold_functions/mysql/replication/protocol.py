@@ -32,7 +32,7 @@ Row = list[bytes | None]
 
 
 class Connection:
-    """One side of a connection. All methods that wait raise ProtocolError when it ends."""
+    """The client's or the server's end of a MySQL connection. Waiting methods raise ProtocolError if it closes."""
 
     def __init__(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, payload_bytes_max: int = PAYLOAD_BYTES_MAX
@@ -49,7 +49,7 @@ class Connection:
         self.writer.transport.abort()
 
     async def receive(self) -> bytes:
-        """Returns the next payload. It reads no byte beyond it, so TLS can begin next."""
+        """Returns the payload of the next MySQL packet. Reads nothing after it, so a TLS handshake can follow."""
         parts: list[bytes] = []
         try:
             while not parts or len(parts[-1]) == PACKET_BYTES_MAX:

@@ -55,7 +55,10 @@ class Definition(NamedTuple):
 
 @contextlib.asynccontextmanager
 async def connection(process: Process, database: DatabaseDefined, keys: Keys) -> AsyncIterator[protocol.Connection]:
-    """Yields a connection to the primary. Raises RowError for a table that it cannot read, and DatabaseError."""
+    """Yields a connection to the database's primary server.
+
+    Raises RowError if a query on it names a table that cannot be read. Also raises DatabaseError.
+    """
     try:
         async with contextlib.AsyncExitStack() as stack:
             if external := database.external:
@@ -138,7 +141,10 @@ def _type_of(column: dict[str, str]) -> tuple[Kind, str]:
 
 
 async def cascades(primary: protocol.Connection, name: Name) -> list[str]:
-    """Returns the foreign keys whose actions change rows of a table. The binlog does not have these changes."""
+    """Returns the foreign keys that change rows of the table `name` automatically, as with ON DELETE CASCADE.
+
+    The binlog does not contain these changes.
+    """
     found = await primary.query(
         "SELECT constraint_name AS name FROM information_schema.referential_constraints "
         f"WHERE {_is_about(name, 'constraint_schema')} AND CONCAT(update_rule, delete_rule) RLIKE 'CASCADE|SET'"

@@ -23,7 +23,7 @@ Reader = Callable[[bytes, int], tuple[Any, int]]
 
 
 class Kind(enum.Enum):
-    """The type of a column in events."""
+    """The data type that a MySQL column has in the events that report row changes."""
 
     INTEGER = enum.auto()
     FLOAT = enum.auto()
@@ -38,7 +38,7 @@ class Kind(enum.Enum):
 
 
 class RowError(DatabaseError):
-    """A change cannot become an event. A retry does not help."""
+    """A change of a table row cannot be converted to an event. A retry does not help."""
 
 
 # -- character sets ---------------------------------------------------------------------------------------------------

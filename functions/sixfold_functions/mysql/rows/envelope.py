@@ -1,4 +1,7 @@
-"""Debezium's envelope: the Avro schemas of a table, the records of a change, and the class that reads them.
+"""Encodes changes of table rows as events in Debezium's format (its "envelope").
+
+It creates the Avro schemas of a table, the records for each change, and the source code of an event class that reads
+them.
 
 Source: Debezium's documentation, "Debezium connector for MariaDB", section "Data change events".
 """
@@ -100,7 +103,10 @@ def _avro_name(name: str) -> str:
 
 
 def _unique(names: dict[str, str]) -> dict[str, str]:
-    """Makes the new names in a map from old to new names unique. A name that did not change stays as it is."""
+    """Returns `names`, a map from old to new names, with `_` appended to new names until they are unique.
+
+    A new name that equals its old name stays as it is.
+    """
     taken = {old for old, new in names.items() if old == new}
     found = {}
     for old, new in names.items():
@@ -118,7 +124,7 @@ def _field(name: str, avro_type: Any, *, optional: bool) -> avro.Schema:
 
 
 class Envelope:
-    """Builds the schemas and records for one version of a subscribed table of `database`."""
+    """Builds the Avro schemas and the records for row changes of one MySQL table, for one version of its columns."""
 
     def __init__(self, database: str, subscription: RowSubscription, table: Table) -> None:
         self._subscription = subscription
@@ -167,7 +173,7 @@ class Envelope:
         return [name for name in new if old.get(name, new[name]) != new[name]]
 
     def module(self) -> str:
-        """Returns the source of a Python module with the event class and a function for it."""
+        """Returns the source code of a Python module with the table's event class and a function that consumes it."""
 
         def python_name(name: str) -> str:
             name = re.sub("^__+", "_", name)

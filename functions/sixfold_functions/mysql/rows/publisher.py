@@ -51,7 +51,7 @@ class _Reached(Exception):  # noqa: N818 (no error)
 
 
 class _UnknownPrepareError(Exception):
-    """An XA transaction was prepared before the place where reading began."""
+    """The log must be read from an earlier position: the PREPARE of an XA transaction is before the part read."""
 
 
 class _Subscriber:
@@ -89,7 +89,7 @@ def topic_of(subscription: RowSubscription) -> TopicSpec:
 
 
 async def run(process: Process, database: DatabaseDefined, keys: Keys) -> None:
-    """Publishes until the process stops. After a failure it begins again at the checkpoint."""
+    """Publishes a database's row changes until the process stops. After a failure, resumes at the stored position."""
     clock, delay_s = process.clock, RESTART_S
     process.ready()
     while not process.stopping.is_set():
@@ -103,7 +103,7 @@ async def run(process: Process, database: DatabaseDefined, keys: Keys) -> None:
 
 
 class Publisher:
-    """Publishes the changes in `log` from the checkpoint on."""
+    """Reads a database's `log` from the last checkpoint on, and publishes the row changes of subscribed tables."""
 
     def __init__(self, process: Process, database: DatabaseDefined, keys: Keys, log: Log) -> None:
         self._process = process
@@ -185,7 +185,7 @@ class Publisher:
         return sorted(found, key=lambda gtid: gtid.sequence)
 
     async def _follow(self, until: Gtid | None = None) -> None:
-        """Publishes changes up to the transaction `until`, or until all tables are stopped."""
+        """Publishes row changes from the log, up to the transaction `until` or until no table is published any more."""
         rewind = 0
         while (positions := self._positions()) and (until is None or positions[0].sequence < until.sequence):
             start, is_first = positions[0], False
@@ -213,7 +213,10 @@ class Publisher:
                 )
 
     async def _follow_from(self, start: Gtid, until: Gtid | None, *, is_first: bool) -> None:
-        """Reads the log after `start`. `is_first` means that the log has no earlier transactions."""
+        """Reads the log after `start`, and publishes the row changes of its transactions.
+
+        `is_first` means that the log has no transactions before `start`.
+        """
         assembler = transactions.Assembler(self._subscribers, self._keys, self._process.data_dir)
 
         async def deliver(batch: Batch) -> None:
@@ -367,7 +370,10 @@ def _size(record: NewRecord) -> int:
 def _changes(
     needing: dict[Name, _Subscriber], events: Iterable[bytes] | None
 ) -> Iterator[tuple[Name, tuple[Table, str, Row | None, Row | None] | RowError]]:
-    """Yields each change of a transaction to the tables in `needing`, or a RowError if the change cannot be read."""
+    """Yields the row changes in one transaction's binlog `events`, for the tables in `needing` only.
+
+    Each item is (table name, change). If a change cannot be read, a RowError takes its place.
+    """
     if events is None:
         unknown = RowError("an XA transaction was prepared before the log begins, and may have changed this table")
         yield from ((name, unknown) for name in needing)

@@ -52,7 +52,7 @@ Row = dict[str, Any]
 
 
 class Table(NamedTuple):
-    """The columns and the primary key of a table, as its events have them."""
+    """The columns and the primary key of a table, as they appear in the events about its row changes."""
 
     columns: tuple[tuple[str, Kind], ...]
     key: tuple[str, ...]
@@ -235,8 +235,8 @@ _cached = functools.lru_cache(maxsize=1024)(RowReader)
 
 
 def reader_of(table_map: bytes, period: tuple[str, ...]) -> RowReader:
-    """Returns the reader for a table map. `period` names the table's columns for system versioning, if any.
+    """Returns the decoder for the rows of the table that a table map event of the binlog describes.
 
-    Raises RowError.
+    `period` names the table's columns for system versioning, if any. Raises RowError.
     """
     return _cached(table_map[_BODY], period)

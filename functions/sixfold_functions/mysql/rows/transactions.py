@@ -66,7 +66,10 @@ class Statement:
         return [name for name in names if name in found]
 
     def written(self, names: Collection[Name]) -> list[Name]:
-        """Returns the tables in `names` whose rows the statement may change. With binlog_format=ROW there are none."""
+        """Returns the tables in `names` whose rows this SQL statement may change.
+
+        With binlog_format=ROW, the result is empty, because the binlog has no such statements.
+        """
         tokens = self._tokens()
         words = {self._schema, *map(_unquoted, tokens)} if tokens and tokens[0].upper() in _WRITES else set()
         return [name for name in names if words.issuperset(name)]
@@ -126,13 +129,13 @@ class Spool:
         yield from binlog.take_events(self._events)
 
     def close(self) -> None:
-        """Deletes the file."""
+        """Closes the temporary file with the transaction's events, if there is one. This deletes the file."""
         if self._file is not None:
             self._file.close()
 
 
 class Transaction(NamedTuple):
-    """A transaction that has ended."""
+    """A complete transaction from the binlog: its GTID, its time and its committed events."""
 
     gtid: Gtid
     at_ms: int
@@ -198,6 +201,6 @@ class Assembler:
         return True
 
     def close(self) -> None:
-        """Deletes all files."""
+        """Deletes the files that hold the events of unfinished transactions."""
         for spool in (self._spool, *self._prepared.values()):
             spool.close()

@@ -1,1 +1,1 @@
-"""CodePipeline's API, with the artifact store of job workers and the route of webhooks."""
+"""Serves AWS CodePipeline's API, the artifact store that job workers use, and the HTTP route for webhooks."""

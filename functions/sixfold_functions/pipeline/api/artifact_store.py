@@ -50,7 +50,7 @@ _PART = re.compile(rb"<PartNumber>\s*([0-9]{1,5})\s*</PartNumber>")
 
 
 def routes(gateway: Gateway) -> Sequence[Route]:
-    """Returns the route of the bucket, and makes the gateway accept the credentials of jobs."""
+    """Returns the S3 route for pipeline artifacts, and makes the gateway accept the credentials of pipeline jobs."""
     store = _Store(gateway.process)
     gateway.signers.insert(0, store.signer)  # IAM's signer refuses every session token that is not its own
     methods = ("GET", "HEAD", "PUT", "POST", "DELETE")
@@ -58,30 +58,30 @@ def routes(gateway: Gateway) -> Sequence[Route]:
 
 
 def find_job(history: client.History, job: str) -> tuple[Execution, Run] | None:
-    """Returns the run whose current or last job has this id, with its execution."""
+    """Finds the action run whose current or last job has the id `job`. Returns (execution, run), or None."""
     found = ((each, run) for each in history.mentioning(job) for run in each.runs if run.job and run.job.id == job)
     return next(found, None)
 
 
 async def credentials_of(process: Process, job: str) -> dict[str, str]:
-    """Returns the `artifactCredentials` of a job."""
+    """Returns the AWS-style credentials with which a job accesses its artifacts (`artifactCredentials` in the API)."""
     secret, token = [await secret_files.derived(process, use, job) for use in ("secret", "token")]
     return {"accessKeyId": f"job.{job}", "secretAccessKey": secret, "sessionToken": token}
 
 
 def key_of(run: Run, artifact: str) -> str:
-    """Returns the S3 key of an input or output artifact. The key stays the same if the run gets a new job."""
+    """Returns the S3 key of an input or output artifact of an action's run. All jobs of the run use the same key."""
     return f"{run.id}/{artifact}"
 
 
 def uploaded(process: Process, run: Run, artifact: str) -> str:
-    """Returns the digest of an output; empty if the worker has not uploaded it."""
+    """Returns the digest of the output `artifact` of a job; empty if the job worker has not uploaded it."""
     path = _folder(process) / key_of(run, artifact)
     return path.read_text() if path.exists() else ""
 
 
 async def clean_up(process: Process) -> None:
-    """Deletes the folders of the runs that have ended."""
+    """Deletes the artifact folders of the pipeline actions that are no longer running."""
     folders = list(_folder(process).glob("*"))  # list first, so the history knows all their runs
     if folders:
         runs = (run for each in (await client.history(process)).active() for run in each.runs)
@@ -96,7 +96,7 @@ def _folder(process: Process) -> Path:
 
 
 class _Store:
-    """Serves the S3 calls. Each gateway has one instance."""
+    """Serves the S3 calls with which job workers download and upload artifacts. Each gateway has one such object."""
 
     def __init__(self, process: Process) -> None:
         self._process = process
@@ -104,9 +104,10 @@ class _Store:
         """Cache of the digests of inputs that were converted to zip. One download makes many requests."""
 
     async def signer(self, access_key: str, session_token: str | None) -> tuple[str, Principal] | None:
-        """Returns the secret key and the principal of a job (implements `Signer`).
+        """Returns the secret key and principal for a pipeline job's access key, or None. Implements `Signer`.
 
-        The token is checked here, so that only a job's worker can make the gateway search the history.
+        The session token is checked here already, so that only a job's worker can make the gateway search the history
+        of executions.
         """
         job = _ACCESS_KEY.fullmatch(access_key)
         if job is None or session_token is None:
@@ -117,7 +118,7 @@ class _Store:
         return keys["secretAccessKey"], Principal(_KIND, job[1])
 
     async def answer(self, request: Request) -> Response:
-        """Answers a call of S3."""
+        """Answers an S3 API request that reads or writes an artifact. An AwsError becomes an XML error response."""
         try:
             return await self._answer(request)
         except AwsError as fault:

@@ -31,7 +31,7 @@ _RESULTS: Mapping[str, tuple[str, ...]] = {
 
 
 def with_defaults(given: Document) -> Document:
-    """Returns a copy of a `PipelineDeclaration` with the members that AWS adds."""
+    """Returns a copy of a `PipelineDeclaration` in which missing fields have AWS's default values."""
     pipeline = {"pipelineType": "V2", "executionMode": "SUPERSEDED", **copy.deepcopy(given), "version": 1}
     for stage in pipeline["stages"]:
         for action in stage["actions"]:
@@ -49,9 +49,9 @@ def roles_of(pipeline: Document) -> list[str]:
 
 
 def take_secrets(pipeline: Document, known: Catalog, stored: Mapping[str, str]) -> dict[str, str]:
-    """Masks the secret properties of a validated declaration.
+    """Replaces the secret values in the actions of a validated `pipeline` with `****`.
 
-    Returns the secrets of custom actions, keyed by `secret_name`.
+    Returns the real secrets of the custom actions. Their keys are made by `secret_name`.
     """
     secrets = {}
     for stage in pipeline["stages"]:
@@ -73,9 +73,9 @@ def take_secrets(pipeline: Document, known: Catalog, stored: Mapping[str, str]) 
 
 
 def secret_name(stage: str, action: str, type_id: Mapping[str, str], key: str) -> str:
-    """Returns the name of a stored secret.
+    """Returns the name under which the secret setting `key` of a pipeline action is stored.
 
-    The name includes the action type, so that an update cannot send the secret to a worker of another type.
+    The name includes the action type. So a pipeline update cannot send the secret to a job worker of another type.
     """
     return f"{stage}/{action}/{action_types.key_of(type_id)}/{key}"
 

@@ -77,7 +77,7 @@ async def _invoke(process: Process, work: Work, job: str) -> None:
 
 
 async def _call(process: Process, name: str, payload: bytes) -> None:
-    """Calls Lambda's Invoke as the operator. Raises InvocationError or TemporaryError."""
+    """Invokes the Lambda function `name` with the operator's credential. Raises InvocationError or TemporaryError."""
     import httpx
 
     if (gateway := system_file.gateway_url(process.data_dir)) is None:

@@ -1,7 +1,8 @@
-"""Operations of job workers and of Lambda actions: they get a job, acknowledge it, and report its result.
+"""API operations with which job workers and Lambda actions get a job, acknowledge it, and report its result.
 
-The function `pipeline.advance` stores a job's state. The gateway keeps only the time of the last delivery, in memory,
-so after a restart it may deliver a job again early. A nonce contains an HMAC, so it stays valid after a restart.
+The function `pipeline.advance` stores a job's state. The gateway remembers only when it last handed out each job, in
+memory, so after a restart it may hand out a job again early. The nonce with which a worker acknowledges a job contains
+an HMAC, so it stays valid after a restart.
 """
 
 from __future__ import annotations
@@ -37,7 +38,10 @@ _SALT_CHARS = 8
 
 
 async def data_of(process: Process, execution: Execution, run: Run, region: str) -> Document:
-    """Returns the `JobData` of a run that has a job, with its credentials and the values of secret properties."""
+    """Returns what a job worker needs to do the job of `run`, as CodePipeline's `JobData`.
+
+    It includes the job's credentials and the values of secret configuration properties.
+    """
     assert run.job is not None, f"run {run.id} has no job"
     action = execution.action_of(run)
     type_id, stored = msgspec.to_builtins(action.action_type_id), secret_files.read(process, execution.pipeline)

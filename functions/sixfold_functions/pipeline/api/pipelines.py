@@ -42,7 +42,7 @@ async def _checked(request: Request) -> Document:
 
 
 def _is_trusted(directory: iam.Directory, arn: str, pipeline: Document, now_s: float) -> bool:
-    """Returns whether a role trusts the pipeline, at least for the branch of one of its sources."""
+    """Returns whether `pipeline` may assume the role `arn`, in general or for one of its source branches."""
     name = arn.rpartition("/")[2]
     if name not in directory.roles or directory.roles[name].arn != arn:
         return False

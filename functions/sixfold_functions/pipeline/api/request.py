@@ -75,11 +75,14 @@ class Request(iam.ApiCall):
         return tags
 
     async def allow_resource(self, resource: str, *parts: str, action: str = "") -> None:
-        """Checks the permission for a resource, or for a stage or an action of a pipeline."""
+        """Checks that the caller may perform `action` on `resource`. `parts` name a pipeline's stage or action."""
         await self.allow(catalog.arn_of("/".join((resource, *parts))), action=action, tags=self.tags_of(resource))
 
     async def pipeline(self, name: str, *parts: str) -> Declaration:
-        """Checks the permission as `allow_resource` does, and returns the pipeline. Raises AwsError if there is none."""
+        """Checks the caller's permission for the pipeline `name`, and returns the pipeline.
+
+        With `parts`, checks the permission for that stage or action. Raises AwsError if the pipeline does not exist.
+        """
         await self.allow_resource(name, *parts)
         if name not in self.known.declarations:
             text = _NO_PIPELINE.get(self.call.operation, NO_PIPELINE)
@@ -95,7 +98,10 @@ class Request(iam.ApiCall):
     async def send(
         self, request: PipelineDefined | PipelineTriggered | PipelineSignalled | ActionReported
     ) -> client.History:
-        """Records the call, then sends a request to `pipeline.advance` and waits. Raises client.RefusedError."""
+        """Records the API call in the audit trail, sends `request` to `pipeline.advance`, and waits for the reply.
+
+        Raises client.RefusedError.
+        """
         await self.record(noted=self.noted)
         return await client.send(self.process, request)
 

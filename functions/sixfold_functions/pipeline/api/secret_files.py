@@ -1,4 +1,4 @@
-"""Secrets of the API. They are private files in the data folder, because topics must not have them."""
+"""Stores the secrets of pipelines and webhooks as private files in the data folder, to keep them out of topics."""
 
 from __future__ import annotations
 

@@ -81,7 +81,7 @@ def _in_stage(execution: Execution, status: str) -> Document:
 
 
 def _stage_state(stage: Stage, execution: Execution | None) -> Document:
-    """Returns the members of `StageState` that come from the execution that last entered the stage."""
+    """Returns a stage's status as fields of CodePipeline's `StageState`. `execution` is the last one to enter it."""
     if execution is None or stage.name not in execution.stages:
         return {"actionStates": [{"actionName": each.name} for each in stage.actions]}
     state, runs = execution.stages[stage.name], execution.current(stage.name)
@@ -129,9 +129,10 @@ def _run_state(execution: Execution, run: Run | None) -> Document:
 
 
 def _result(execution: Execution, run: Run) -> Document:
-    """Returns the result fields of a run.
+    """Returns the API fields for the result of an action's run: external id, summary and error.
 
-    The external id of an approval is its token, so a caller can find the token when several executions run.
+    For a manual approval, the external id is the approval token. So a caller can find the token even when several
+    executions run.
     """
     error = {"code": run.error_code or "JobFailed", "message": run.summary or None}
     return {
@@ -145,7 +146,7 @@ def _result(execution: Execution, run: Run) -> Document:
 
 
 def _summary(execution: Execution) -> Document:
-    """Returns the members of `PipelineExecution` and of `PipelineExecutionSummary`."""
+    """Describes an execution with the fields of AWS's types `PipelineExecution` and `PipelineExecutionSummary`."""
     first = [each.name for each in execution.declaration.stages[:1]]
     sources = [
         {
@@ -216,7 +217,7 @@ async def _list_runs(request: Request) -> Result:
 
 
 def _detail(execution: Execution, run: Run, region: str) -> Document:
-    """Returns the members of `ActionExecutionDetail` and of `RuleExecutionDetail`."""
+    """Describes `run` with the fields of both AWS structures `ActionExecutionDetail` and `RuleExecutionDetail`."""
     action = execution.action_of(run)
     type_id = msgspec.to_builtins(action.action_type_id)
 

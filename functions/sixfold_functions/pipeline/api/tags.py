@@ -43,7 +43,10 @@ def _with_given(request: Request, resource: str, what: str, kept: Mapping[str, s
 
 
 async def _resource(request: Request) -> str:
-    """Checks the permission for `resourceArn`, and returns its last part. Raises AwsError if it does not exist."""
+    """Checks that the caller may access `resourceArn`, and returns the part of that ARN after the account.
+
+    Raises AwsError if the resource does not exist.
+    """
     arn = request.given["resourceArn"]
     owner, resource = arn.split(":", 5)[4:]
     kind, _, key = resource.rpartition(":")

@@ -219,7 +219,10 @@ def _is_in(sender: str, allowed: ipaddress.IPv4Network | ipaddress.IPv6Network) 
 
 
 def _matches(rule: Document, payload: object, configuration: Mapping[str, str]) -> bool:
-    """Returns whether the JSONPath selects a value equal to `matchEquals`, or any value if that is not set."""
+    """Returns whether a webhook's `payload` matches the filter `rule`.
+
+    The rule's JSONPath must select a value that equals the rule's `matchEquals`, or any value if that is not set.
+    """
     values = [payload]
     for step in _STEP.finditer(rule["jsonPath"]):
         values = [found for each in values for found in _selected(each, step)]

@@ -43,9 +43,10 @@ class Selection:
 
 
 def selected(work: Path, selection: Selection, check: Check) -> Iterator[tuple[str, Path]]:
-    """Yields the selected files and links with their names in an artifact. Raises ArtifactError or PackError.
+    """Yields (name in the artifact, path) for each file or link that `selection` matches.
 
-    `work` is the working copy. Nothing outside its parent folder is selected.
+    `work` is the build's working copy. Nothing outside its parent folder is selected. Raises ArtifactError or
+    PackError.
     """
     tops = _folders(work, selection.base_directory, check)
     if not tops:

@@ -54,7 +54,7 @@ class BuildUser:
                 os.chown(name, self.uid, self.uid, dir_fd=descriptor, follow_symlinks=False)
 
     def end(self) -> None:
-        """Kills all processes of the user."""
+        """Kills all processes of the Unix user that runs this build."""
         kill = [*self.command, "/bin/sh", "-c", "kill -KILL -1"]
         subprocess.run(kill, check=False, capture_output=True, stdin=subprocess.DEVNULL)
 
@@ -74,7 +74,7 @@ def unprotected() -> str:
 
 @contextlib.asynccontextmanager
 async def lent(*, container: bool) -> AsyncIterator[BuildUser | None]:
-    """Reserves a user for the duration of the `with` block.
+    """Reserves a separate Unix user for one build, for the duration of the `with` block.
 
     Yields None if the build has a sandbox, or if separate users are not possible. Raises BuildUserError if all users are
     in use.

@@ -103,7 +103,10 @@ class Build:
         """The latest progress report."""
 
     async def result(self, again: Callable[[ActionReported], Awaitable[None]]) -> ActionReported:
-        """Runs the build, or returns its stored result. Calls `again` if an earlier start was interrupted."""
+        """Runs the build and returns its result. If the build has already finished, returns the stored result.
+
+        If an earlier start of the build was interrupted, it calls `again` before it runs the build.
+        """
         folder = self._folder
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         # After a rebalance, another process may still be stopping the same build.
@@ -293,7 +296,7 @@ class Build:
             return file.read(yaml_document.TEXT_BYTES_MAX + 1)
 
     def _reserved(self) -> dict[str, str]:
-        """Returns the variables that describe the build."""
+        """Returns the environment variables that describe the build: its pipeline, commit, branch and so on."""
         work, origin, inside = self._work, self._work.origin, self._isolation.inside
         ref, commit = (origin.ref, origin.commit) if origin else ("", "")
         revision = next((each.revision for each in self._inputs.values()), "") or commit
@@ -328,9 +331,9 @@ class Build:
     # The commands.
 
     async def _phases(self, shell: Shell, spec: Buildspec) -> tuple[str, dict[str, str], Buildspec]:
-        """Runs the phases.
+        """Runs the phases of the buildspec `spec` in order.
 
-        Returns the first failure (or ""), the output variables, and `spec` with `$NAME` expanded.
+        Returns the message of the first failure (or ""), the output variables, and `spec` with `$NAME` expanded.
         """
         failure = ""
         for phase in spec.phases:
@@ -388,7 +391,10 @@ class Build:
         return ""
 
     async def _expanded(self, shell: Shell, selection: Selection) -> Selection:
-        """Returns the selection with `$NAME` and `${NAME}` expanded, and the build's absolute paths made relative."""
+        """Returns a copy of the file patterns `selection` in which `$NAME` and `${NAME}` are replaced by their values.
+
+        Absolute paths within the build's folder become relative paths.
+        """
         texts = (selection.base_directory, *selection.files, *selection.exclude_paths)
         names = {"".join(found) for text in texts for found in _EXPANDED.findall(text[:1000])}
         values = {name: await shell.value_of(name) for name in sorted(names)}
@@ -447,7 +453,10 @@ class Build:
     # After the commands.
 
     def _read_reports(self, selections: tuple[Selection, ...], check: artifacts.Check) -> reports.Tests | str:
-        """Stores and returns the results of the tests, or returns why there are none."""
+        """Reads the build's test reports, and stores and returns their results.
+
+        If no report is found or reading fails, returns the reason as a string.
+        """
         try:
             listed = (
                 each for selection in selections for each in artifacts.selected(self._files / "work", selection, check)
@@ -476,7 +485,10 @@ class Build:
 
 
 async def _stoppable(work: Callable[[artifacts.Check], T]) -> T:
-    """Runs `work` in a thread. After a cancellation, the callback passed to `work` raises an error."""
+    """Runs `work` in a thread, in a way that can be cancelled.
+
+    `work` gets a callback as its argument. After a cancellation, that callback raises BuildError.
+    """
     ended = threading.Event()
 
     def check() -> None:

@@ -66,7 +66,7 @@ class ConfigurationError(errors.UsageError):
 
 @dataclass(frozen=True, kw_only=True)
 class Phase:
-    """Commands that run until one fails, and commands that run after them in any case."""
+    """One phase of a build. Its `commands` run until one fails; its `final` commands run afterwards in any case."""
 
     name: str
     """Empty for the only phase of the provider `Commands`."""
@@ -79,7 +79,7 @@ class Phase:
 
 @dataclass(frozen=True, kw_only=True)
 class Buildspec:
-    """What a build does."""
+    """A parsed buildspec file: the commands, variables, artifacts and cache of a build."""
 
     phases: tuple[Phase, ...]
     shell: str = "/bin/sh"
@@ -322,9 +322,10 @@ def variables_of(action: Action) -> dict[str, str]:
 
 
 def of_action(action: Action, options: BuildOptions, read: Callable[[str], bytes]) -> Buildspec:
-    """Returns what the build of an action does. `read` returns a file of its working copy.
+    """Returns the buildspec of a pipeline action. `read` returns the content of a file in the build's working copy.
 
-    The artifacts are exactly the action's outputs. Raises ConfigurationError or yaml_document.DocumentError.
+    The buildspec's artifacts are exactly the action's outputs. Raises ConfigurationError or
+    yaml_document.DocumentError.
     """
     source = action.configuration.get("BuildspecOverride") or FILE
     if action.provider != "CodeBuild":

@@ -74,10 +74,11 @@ class CredentialsError(errors.SixfoldError):
 async def lent(
     process: Process, work: Work, isolation: Isolation, init: int | None, log: BuildLog
 ) -> AsyncIterator[dict[str, str]]:
-    """Yields the variables with which AWS's SDKs find gateway and credentials.
+    """Gives a build the credentials of its role. Yields the environment variables that AWS's SDKs need.
 
-    Yields no variables if the work has no role, or if no gateway uses this data folder. `init` is a process in the
-    build's sandbox or container. Raises CredentialsError or permission.DeniedError.
+    The variables say where the gateway and the credentials are. There are none if the action `work` has no role, or if
+    no gateway uses this data folder. `init` is a process in the build's sandbox or container. Raises CredentialsError
+    or permission.DeniedError.
     """
     inside, url = isolation.inside / _FOLDER, system_file.gateway_url(process.data_dir)
     if not (work.role_arn and url):
@@ -107,7 +108,7 @@ async def lent(
 
 
 async def _issue(process: Process, work: Work, folder: int, log: BuildLog) -> float:
-    """Writes new credentials. Returns half of their lifetime in seconds."""
+    """Writes new credentials of the build's role to a file in `folder`. Returns half of their lifetime in seconds."""
     session = await permission.session_of(process, work)
     assert session is not None
     made = await iam.issue_for_pipeline(process, session, f"build-{work.run}"[:64])
@@ -142,7 +143,7 @@ def _write(folder: int, name: str, content: bytes) -> None:
 
 @contextlib.asynccontextmanager
 async def _relayed(process: Process, url: str, pid: int) -> AsyncIterator[str]:
-    """Yields the URL under which the process `pid` reaches the gateway at `url`."""
+    """Relays connections from the build's process `pid` to the gateway at `url`. Yields the URL for `pid` to use."""
     gateway = urlsplit(url)
     port = gateway.port or 80
     source = (SOURCE_ADDRESS, 0) if gateway.hostname == "127.0.0.1" else None
@@ -176,9 +177,9 @@ async def _relayed(process: Process, url: str, pid: int) -> AsyncIterator[str]:
 
 
 class _Listeners:
-    """Opens sockets in the networks of builds, by a helper process.
+    """Opens listening sockets inside the network namespaces of builds, through a helper process.
 
-    The helper is kept, because its start would add 25 ms to each build. It ends with this process.
+    The helper keeps running, because starting it would add 25 ms to each build. It ends with this process.
     """
 
     def __init__(self, _: Process) -> None:
@@ -211,7 +212,7 @@ class _Listeners:
         return socket.socket(fileno=handles[0])
 
     def close(self) -> None:
-        """Ends the helper."""
+        """Kills the helper process that opens the sockets, if it is running."""
         with self._lock:
             if self._helper is not None:
                 (child, ours), self._helper = self._helper, None

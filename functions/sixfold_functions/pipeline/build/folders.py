@@ -45,7 +45,7 @@ def scratch(data_dir: Path) -> Path:
 
 
 def caches(data_dir: Path) -> Path:
-    """Returns the folder with the cached folders of all builds."""
+    """Returns the folder that holds the caches of all builds."""
     return _top(data_dir) / "caches"
 
 
@@ -108,7 +108,7 @@ async def in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> 
 
 
 def prune(data_dir: Path, now_s: float) -> None:
-    """Deletes the folders of old builds that do not run, and old temporary files."""
+    """Deletes the folders of old builds, unless they are still running. Also deletes old temporary files."""
     for changed_s, folder in newest_first(scratch(data_dir)):
         if now_s - changed_s > _SCRATCH_S:
             remove(folder)

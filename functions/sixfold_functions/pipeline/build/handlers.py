@@ -1,4 +1,7 @@
-"""The function that runs builds. It reports their progress, and stops one when its run has ended."""
+"""The function that runs builds and reports their progress.
+
+It stops a build if the pipeline has abandoned the build's action or marked it as failed.
+"""
 
 from __future__ import annotations
 
@@ -105,9 +108,9 @@ class _Pruned:
 
 
 async def _until_ended(process: Process, work: Work, checked: asyncio.Event) -> None:
-    """Returns when the run is abandoned or has failed. Sets `checked` once the build may begin.
+    """Waits until the pipeline reports that this build was abandoned or has failed.
 
-    If the bus is unavailable, the build goes on.
+    Sets `checked` once the build may begin. If the bus is unavailable, the build goes on.
     """
     bus, topic = process.require_bus(), PipelineProgressed.__event__.topic
     if clock.now_ms(process.clock) - work.started_at_ms < FRESH_S * 1000:

@@ -54,14 +54,17 @@ class Isolation:
 
     @property
     def inside(self) -> Path:
-        """`folder` as the build sees it."""
+        """The path of the build's folder as the build sees it, which is different in a sandbox or container."""
         return INSIDE if self.confined else self.folder
 
 
 def plan(
     data_dir: Path, run: str, folder: Path, options: BuildOptions, user: BuildUser | None, readable: Iterable[Path]
 ) -> Isolation:
-    """Returns the best isolation that the machine has. `readable` is visible in a sandbox. Raises IsolationError."""
+    """Decides how to isolate a build: in a container if `options` names an image, else in a sandbox if possible.
+
+    A build in a sandbox can also read the paths in `readable`. Raises IsolationError.
+    """
     if options.image:
         return _container(run, folder, options, user)
     environment = {name: os.environ[name] for name in _PASSED_ON if name in os.environ}
@@ -116,7 +119,7 @@ def _container(run: str, folder: Path, options: BuildOptions, user: BuildUser | 
 
 
 async def remove_container(run: str) -> None:
-    """Kills and removes the container of a run, if it has one."""
+    """Kills and removes the container of the build with the id `run`, if there is one."""
     if engine := _engine():
         quiet = asyncio.subprocess.DEVNULL
         child = await asyncio.create_subprocess_exec(

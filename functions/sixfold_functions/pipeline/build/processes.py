@@ -17,13 +17,13 @@ MARK = "SIXFOLD_ACTION_EXECUTION"
 
 
 def marked(run: str) -> list[int]:
-    """Returns the processes that have the id of a run in their environment."""
+    """Returns the pids of the processes whose environment variables contain the build id `run`."""
     mark = f"{MARK}={run}".encode()
     return [pid for pid in _all() if mark in _read(pid, "environ").split(b"\0")]
 
 
 def end_marked(run: str) -> None:
-    """Kills all processes that have the id of a run in their environment."""
+    """Kills all processes of a build. They are recognized by the id `run` in their environment variables."""
     # Repeat until none is found: a process that was just being forked may have been missed. A zombie has no environment.
     while send(marked(run), signal.SIGKILL):
         pass
@@ -40,9 +40,10 @@ def send(pids: Iterable[int], number: signal.Signals) -> int:
 
 
 def init_of(run: str, starter: int) -> int | None:
-    """Returns the first process of a run's sandbox or container. All others descend from it, and end with it.
+    """Returns the id of the first process (init) in the sandbox or container of the build `run`, or None.
 
-    In a sandbox, it is a child of `starter`. In a container, it is found by its environment, which takes longer.
+    All other processes of the build descend from it, and end with it. In a sandbox, it is a child of the process
+    `starter`. In a container, it is found by its environment variables, which takes longer.
     """
     children = [int(each) for each in _read(starter, f"task/{starter}/children").split()]
     return _first_init(children) or _first_init(marked(run))
@@ -57,7 +58,7 @@ def _first_init(pids: Iterable[int]) -> int | None:
 
 
 def below(first: int, uid: int | None = None) -> list[int]:
-    """Returns a process with its descendants, and all processes of the user `uid`."""
+    """Returns the pids of the process `first`, of all processes of the user `uid`, and of their descendants."""
     children, found = collections.defaultdict(list), {first}
     for pid in _all():
         if fields := _read(pid, "stat").rpartition(b")")[2].split(maxsplit=2):

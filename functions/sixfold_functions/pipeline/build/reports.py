@@ -45,7 +45,7 @@ class Tests(msgspec.Struct, kw_only=True):
 
     @property
     def summary(self) -> str:
-        """For example `tests: 12 passed, 1 failed (test_a.test_b)`."""
+        """The test results in one line, for example `tests: 12 passed, 1 failed (test_a.test_b)`."""
         first = f" ({self.failures[0].name}{', …' * (self.failed > 1)})" if self.failures else ""
         parts = [f"{self.passed} passed", f"{self.failed} failed{first}" * bool(self.failed)]
         parts += [f"{self.skipped} skipped" * bool(self.skipped), "not all reports were read" * bool(self.problems)]
@@ -53,7 +53,10 @@ class Tests(msgspec.Struct, kw_only=True):
 
 
 def read(files: Iterable[tuple[str, Path]], masked: Callable[[str], str]) -> Tests:
-    """Adds up the reports with these names and paths. `masked` removes secrets from a text. Links are not followed."""
+    """Reads JUnit test reports, and returns their combined results.
+
+    `files` has the name and path of each report. Symbolic links are not followed. `masked` removes secrets from a text.
+    """
     tests, left = Tests(), BYTES_MAX
     for count, (name, path) in enumerate(files, 1):
         left -= path.lstat().st_size

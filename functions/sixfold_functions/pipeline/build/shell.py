@@ -56,7 +56,10 @@ class Shell:
         """The first process in the sandbox or container."""
 
     async def start(self, *, file_bytes_max: int) -> None:
-        """Starts the sandbox or container with the outer shell. Raises ShellError."""
+        """Starts the build's sandbox or container, with a first shell in it. Raises ShellError.
+
+        That shell later starts a second one, which runs the build's commands.
+        """
         # Use our own pipe: asyncio's `wait` would also wait until every process has closed asyncio's pipe.
         ours, theirs = os.pipe()
         self._reading = asyncio.create_task(self._read(ours))
@@ -97,9 +100,9 @@ class Shell:
     async def run(
         self, command: str, *, subshell: bool = False, exits_on_error: bool = False, before: str = ":"
     ) -> int:
-        """Runs a command and returns its exit code; 128 plus its number if a signal killed it. Raises ShellError.
+        """Runs a command and returns its exit code. If a signal killed it, the code is 128 plus the signal's number.
 
-        `before` is a command that runs first and is not logged.
+        `before` is a command that runs first and is not logged. Raises ShellError.
         """
         state = _quoted(str(self._isolation.inside / "state"))
         if not self._has_inner:
@@ -129,7 +132,7 @@ class Shell:
         return processes.below(self.init or self._child.pid, user.uid if user and not self.init else None)
 
     async def ask_to_end(self) -> None:
-        """Sends SIGTERM to the processes, and waits for the end of the command, at most `GRACE_S`."""
+        """Sends SIGTERM to the build's processes, and waits up to `GRACE_S` for the running command to end."""
         if self._has_inner:
             processes.send(await asyncio.to_thread(self.members), signal.SIGTERM)
             with contextlib.suppress(TimeoutError):
@@ -222,7 +225,10 @@ def _quoted(text: str) -> str:
 
 
 async def _kill_init(handle: int) -> None:
-    """Kills the first process of a sandbox or container. It ends after all others."""
+    """Kills the first (init) process of a sandbox or container, and waits for its end.
+
+    This process ends only after all other processes in the sandbox or container.
+    """
     loop, ended = asyncio.get_running_loop(), asyncio.Event()
     loop.add_reader(handle, ended.set)
     try:

@@ -26,7 +26,7 @@ _KINDS = (model.BEFORE_ENTRY, model.ACTION, model.ON_SUCCESS, model.ON_FAILURE)
 
 
 class ActionView(msgspec.Struct, kw_only=True):
-    """An action or a rule, with its newest run. `status` is empty if it has none."""
+    """What the command line shows for an action or a rule, and its newest run. `status` is empty if it never ran."""
 
     name: str
     provider: str
@@ -75,7 +75,7 @@ class ExecutionView(msgspec.Struct, kw_only=True):
 
 
 def of(process: Process, pipeline: Pipeline, execution: Execution, *, tests: bool = True) -> ExecutionView:
-    """Returns the view of an execution. With `tests`, it has the results of its builds' reports."""
+    """Returns the data that the command line shows for a pipeline execution. With `tests`, adds its test results."""
     origin, reason = execution.origin or Origin(repository="", commit=""), execution.reason
     if execution.phase is Phase.WAITING:
         stages = execution.declaration.stages[: execution.position + 1]
@@ -130,7 +130,7 @@ def _fill(view: ActionView, run: Run) -> None:
 
 
 def name_of(execution: Execution) -> str:
-    """Returns the name by which commands find an execution."""
+    """Returns the name of a pipeline execution on the command line: `PIPELINE/NUMBER`."""
     return f"{execution.pipeline}/{execution.number}"
 
 

@@ -1,4 +1,7 @@
-"""Connections: their entries in the catalog, and their secrets in files that only the system's user can read."""
+"""Stores connections to repositories on GitHub and Bitbucket.
+
+A connection is an entry in the pipeline catalog. Its secrets are in files that only Sixfold's Unix user can read.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,7 @@ class Connection(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
 
 
 class Secrets(msgspec.Struct, frozen=True, kw_only=True):
-    """The secrets of a connection."""
+    """The access token and the webhook secret of a connection to an external git provider."""
 
     token: str
     """The provider's access token, for fetches and commit statuses."""
@@ -73,7 +76,7 @@ def secrets_of(data_dir: Path, connection: Connection) -> Secrets:
 
 
 def remote_of(connection: Connection, token: str) -> git.Remote:
-    """Returns where git fetches from. Nothing in a webhook can change this address."""
+    """Returns the URL and the credentials for fetching a connected repository. No webhook can change this URL."""
     return git.Remote(f"{connection.url}/{connection.remote}.git", _GIT_USERS[connection.provider], token)
 
 

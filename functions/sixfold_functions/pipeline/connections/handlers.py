@@ -1,4 +1,6 @@
-"""The functions of connections: one updates mirrors, the other posts commit statuses to the provider.
+"""The functions for connected repositories, which are hosted by a provider such as GitHub.
+
+One function updates their local mirrors. The other posts commit statuses to the provider.
 
 A webhook about a push says only which refs to look at; their values come from the remote repository. A repeated or late
 delivery therefore changes nothing. A table stores the newest delivery for each pull request.
@@ -59,7 +61,7 @@ def change_after(seen: Seen | None, reported: RemotePullRequest, digest: str) ->
     timeout_s=2 * git.GIT_TIMEOUT_S,
 )
 async def mirror(changed: RemoteChanged, ctx: Context) -> None:
-    """Fetches what a webhook reports from GitHub or Bitbucket, so that pipelines start."""
+    """Updates the local mirror of a GitHub or Bitbucket repository after a webhook call, so that pipelines start."""
     found = await connection.find(ctx.process, changed.repository)
     if found is None:
         return

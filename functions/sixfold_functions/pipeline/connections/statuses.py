@@ -25,7 +25,10 @@ _BITBUCKET_STATES = {"pending": "INPROGRESS", "success": "SUCCESSFUL", "failure"
 
 
 class StatusClient:
-    """Sends statuses. It follows no redirect, so a token goes to the configured address only."""
+    """Posts commit statuses to GitHub or Bitbucket.
+
+    It does not follow redirects, so the access token is sent only to the configured address.
+    """
 
     def __init__(self, process: Process) -> None:
         self._clock = process.clock
@@ -57,7 +60,7 @@ class StatusClient:
 
 
 def request_of(connection: Connection, status: CommitStatusPosted) -> tuple[str, dict[str, str]]:
-    """Returns the URL and the body that post a status."""
+    """Returns the URL and the body of the request that posts a commit status to GitHub or Bitbucket."""
     description = " ".join(status.description.split())
     if len(description) > _DESCRIPTION_CHARS_MAX:
         description = description[: _DESCRIPTION_CHARS_MAX - 1] + "…"

@@ -133,7 +133,10 @@ def is_signed(connection: Connection, secret: str, headers: Mapping[str, str], b
 
 
 def change_of(connection: Connection, headers: Mapping[str, str], body: bytes) -> RemoteChanged:
-    """Returns what a signed webhook reports. Raises IgnoredError, and UsageError if its body is not valid."""
+    """Parses a webhook from GitHub or Bitbucket, and returns which branches, tags or pull request changed.
+
+    Raises IgnoredError if the webhook reports no relevant change, and UsageError if its body is not valid.
+    """
     if body.startswith(b"payload="):  # GitHub's default content type is a form
         body = unquote_to_bytes(body.removeprefix(b"payload=").replace(b"+", b" "))
     if connection.provider == "github":

@@ -22,7 +22,10 @@ FOUND: Mapping[str, Callable[[Mapping[str, str]], Seal]] = {
 
 
 def found(kind: str, facts: Mapping[str, str]) -> Seal:
-    """Creates a closed seal from its kind and its parameters in the root key file. Raises RootKeyError."""
+    """Creates the seal (the mechanism that protects the root key) of this `kind`, still locked.
+
+    `facts` are its parameters from the root key file. Raises RootKeyError.
+    """
     if kind not in FOUND:
         raise RootKeyError(
             f"its seal is {kind[:40]!r}, expected one of {', '.join(FOUND)}; it was written by a newer version"

@@ -26,7 +26,7 @@ _NAMES = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}\Z")
 
 
 class CredentialSeal(KeySeal):
-    """A seal that reads the root key from a systemd credential."""
+    """Protects the root key by keeping it in a systemd credential, from which this class reads it."""
 
     kind = "systemd-credential"
     waits_for = "credential"
@@ -47,7 +47,7 @@ class CredentialSeal(KeySeal):
         return {"name": self._name}
 
     def key_from(self, opening: UnsealSecret) -> bytes:
-        """Returns the content of the credential."""
+        """Reads the root key from its systemd credential file."""
         if opening.credentials is None:
             raise SealedError(
                 f"the root key is the systemd credential {self._name}: start with LoadCredentialEncrypted={self._name}:…"
@@ -112,7 +112,7 @@ class KeyFileSeal(KeySeal):
         return self._kept
 
     def rotate(self, opening: UnsealSecret) -> KeyFileSeal:
-        """Creates a seal with another key."""
+        """Creates an open seal (the protection of the root key) that uses a new key."""
         made = self.new()
         made.open(UnsealSecret())
         return made

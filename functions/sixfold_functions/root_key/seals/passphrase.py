@@ -49,7 +49,7 @@ class PassphraseSeal(KeySeal):
 
     @classmethod
     def found(cls, facts: Mapping[str, str]) -> Self:
-        """Creates the seal from the parameters `facts` in the root key file. Raises RootKeyError."""
+        """Creates an instance from `facts`, the salt and cost parameters in the root key file. Raises RootKeyError."""
         lanes = seal.number(facts, "lanes", 1, LANES_MAX)
         cost = Cost(
             memory_kib=seal.number(facts, "memory_kib", 8 * lanes, MEMORY_KIB_MAX),

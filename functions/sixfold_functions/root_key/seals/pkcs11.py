@@ -53,7 +53,7 @@ class TokenSeal(Seal):
 
     @classmethod
     def found(cls, facts: Mapping[str, str]) -> Self:
-        """Creates the seal from the parameters `facts` in the root key file. Raises RootKeyError."""
+        """Creates an instance from the PKCS#11 parameters `facts` in the root key file. Raises RootKeyError."""
         module, token, key_id = (facts.get(name, "") for name in ("module", "token", "key"))
         if not (module and token and key_id):
             raise RootKeyError("the module, token or key is missing in it; restore the file from its backup")
@@ -81,7 +81,10 @@ class TokenSeal(Seal):
             raise
 
     def held(self) -> bytes:
-        """Returns the PIN, with which other processes can use the token. Raises SealedError if the seal is closed."""
+        """Returns the PIN of the PKCS#11 token, so that other processes can use the token too.
+
+        Raises SealedError if the PIN has not been entered.
+        """
         if self._pin is None:
             raise SealedError(f"the root key is in the token {self._token}; enter its PIN with `sixfold kms unseal`")
         return self._pin.encode()
@@ -96,11 +99,11 @@ class TokenSeal(Seal):
         return self._ask("decrypt", iv=wrapped[:IV_BYTES], data=wrapped[IV_BYTES:], aad=aad)
 
     def rotate(self, opening: UnsealSecret) -> TokenSeal:
-        """Creates another key in the same token. The old key exists until `forget` is called."""
+        """Returns a seal with a new key in the same PKCS#11 token. The old key exists until `forget` is called."""
         return self.new(self._module, self._token, self.held().decode())
 
     def forget(self) -> None:
-        """Deletes the key in the token."""
+        """Deletes the root key in the PKCS #11 token."""
         self._ask("destroy")
 
     def status(self) -> SealStatus:

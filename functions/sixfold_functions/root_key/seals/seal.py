@@ -67,7 +67,7 @@ class UnsealSecret:
 
 
 class SealStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """State of a seal, without secrets."""
+    """The status of the mechanism that protects the root key (the "seal"). It contains no secrets."""
 
     kind: str
     sealed: bool
@@ -151,7 +151,7 @@ class KeySeal(Seal):
         """
 
     def held(self) -> bytes:
-        """Returns the root key, so that other processes can open the seal. Raises SealedError if it is closed."""
+        """Returns the root key, so that other processes can use it too. Raises SealedError if the key is sealed."""
         if self._key is None:
             raise SealedError(f"the root key is sealed; enter its {self.waits_for} with `sixfold kms unseal`")
         return self._key

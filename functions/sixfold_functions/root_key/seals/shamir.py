@@ -145,7 +145,10 @@ class SharesSeal(KeySeal):
 
     @classmethod
     def new(cls, needed: int, total: int) -> Self:
-        """Creates an open seal with a new key. `handed_out` returns its shares. Raises RootKeyError."""
+        """Creates a seal with a new root key, split into `total` shares of which `needed` recover the key.
+
+        The seal is ready for use. `handed_out` returns the shares. Raises RootKeyError.
+        """
         made = cls(secrets.token_hex(4), needed, total)
         key = secrets.token_bytes(KEY_BYTES)
         try:
@@ -158,7 +161,7 @@ class SharesSeal(KeySeal):
 
     @classmethod
     def found(cls, facts: Mapping[str, str]) -> Self:
-        """Creates the seal from the parameters `facts` in the root key file. Raises RootKeyError."""
+        """Creates an instance from `facts`, the share parameters in the root key file. Raises RootKeyError."""
         total = seal.number(facts, "total", 2, SHARES_MAX)
         return cls(facts.get("set", ""), seal.number(facts, "needed", 2, total), total)
 
@@ -186,7 +189,7 @@ class SharesSeal(KeySeal):
         return combine(given)
 
     def rotate(self, opening: UnsealSecret) -> SharesSeal:
-        """Creates a seal with another key and the same number of shares."""
+        """Creates a seal with a new key, which is split into the same number of Shamir shares as before."""
         return self.new(self._needed, self._total)
 
     def status(self) -> SealStatus:

@@ -135,9 +135,9 @@ class Archive:
         )
 
     def select(self, number: int | None) -> None:
-        """Switches to the timeline `number`, or with None to the newest, and lists the backup's objects again.
+        """Switches to the timeline `number`, a branch of the backup's history, and lists the backup's objects again.
 
-        Raises StoreError or ObjectDamagedError.
+        None selects the newest timeline. Raises StoreError or ObjectDamagedError.
         """
         self._selected = number
         self.refresh()
@@ -223,7 +223,7 @@ class Archive:
     # -- writing ----------------------------------------------------------------------------------------------------
 
     def add(self, batches: Iterable[Batch], *, bytes_max: int = TAKEN_BYTES_MAX) -> None:
-        """Adds batches that continue the backup. Raises StoreError; `refresh` then shows what was stored."""
+        """Appends `batches` to the backup. Raises StoreError; after that error, `refresh` shows what was stored."""
         writing: object_format.Writing | None = None
         for batch in batches:
             writing = writing or object_format.Writing(self.volume, self.keyring)
@@ -287,7 +287,10 @@ class Archive:
         return count
 
     def objects_of(self, pieces: Sequence[Piece]) -> Iterator[Batch]:
-        """Yields the batches of `pieces` without duplicates. Raises StoreError or ObjectDamagedError."""
+        """Yields the record batches in the backup objects `pieces`, without duplicates.
+
+        Raises StoreError or ObjectDamagedError.
+        """
         lsn = pieces[0].first_lsn - 1
         for piece in pieces:
             for batch in self._checked(piece):

@@ -61,7 +61,7 @@ class Piece(NamedTuple):
 
     @property
     def stored(self) -> Piece:
-        """Describes the object as it is stored, including records at its end that this timeline does not use."""
+        """Returns this piece with the full LSN range of its backup object, including unused records at the end."""
         if not self.stored_lsn:
             return self
         return self._replace(last_lsn=self.stored_lsn, last_ms=self.stored_ms, stored_lsn=0, stored_ms=0)
@@ -122,7 +122,7 @@ class HistoryError(ValueError):
 
 
 class Tail(NamedTuple):
-    """The end of a backup, which the next record must continue."""
+    """The LSN, epoch and time of the last record in a backup. The next record must follow this one."""
 
     last_lsn: int = 0
     origin_epoch: int = 0
@@ -153,14 +153,14 @@ class Tail(NamedTuple):
 def promise(
     acks: Iterable[VolumeNodeAcknowledged], quorum: Quorum = FOUR_OF_SIX, *, membership: Membership = FIRST
 ) -> Quiet | None:
-    """Finds the latest time for which the nodes' acknowledgements `acks` prove that no record is still unknown.
+    """Finds the latest time up to which all records of the volume are known, from the nodes' acknowledgements.
 
-    This lets the backup of an idle volume be restored to a recent time. Returns None if there is no such time, or if a
-    node knows a newer membership.
+    This lets the backup of an idle volume be restored to a recent time. Returns None if `acks` prove no such time, or
+    if a node knows a newer membership.
 
-    The proof has two parts. A node without a gap, whose records are all durable, has every record that is older than
-    the last timestamp from its writer. And once a write quorum has stored a timestamp, every later writer uses higher
-    ones.
+    The proof has two parts. First, if a node has no gap and all its records are durable, it has every record that is
+    older than the last timestamp from its writer. Second, once a write quorum has stored a timestamp, every later
+    writer uses higher timestamps.
     """
     voting = [ack for ack in acks if not ack.joining]
     epoch = max((ack.epoch for ack in voting), default=0)
@@ -181,7 +181,7 @@ def promise(
 
 
 class Chain(NamedTuple):
-    """Objects of a backup that together have every record from the start of its log on."""
+    """The objects of a backup that together contain all records from the start of the log, without a gap."""
 
     pieces: list[Piece]
     beyond: list[Piece]
@@ -232,7 +232,7 @@ def latest_ms(whole: Chain, quiets: Iterable[Quiet]) -> int:
 
 
 class Step(NamedTuple):
-    """One stage in the merging of backup objects: objects within the same `window_ms` become one object of `level`."""
+    """A rule for merging backup objects: those in the same time window of `window_ms` become one object of `level`."""
 
     level: int
     window_ms: int
@@ -281,7 +281,10 @@ def _merges(pieces: Sequence[Piece], step: Step, until_ms: int, bytes_max: int) 
 
 
 def superseded(pieces: Iterable[Piece], whole: Chain) -> Iterator[tuple[Piece, Piece]]:
-    """Yields each redundant object, together with the object of the chain `whole` that contains all its records."""
+    """Finds backup objects that are redundant, because one object in `whole` has all their records.
+
+    Yields pairs of (redundant object, object in `whole` that replaces it).
+    """
     kept = set(whole.pieces)
     firsts = [each.first_lsn for each in whole.pieces]
     for each in pieces:

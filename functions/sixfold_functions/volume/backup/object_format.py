@@ -76,9 +76,9 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
         return f"backup of {self.volume}, LSN {self.first_lsn} to {self.last_lsn}, {self.first_ms} to {self.last_ms} ms"
 
     def piece(self, level: int, size: int = 0) -> Piece:
-        """Returns the LSNs and times of this object as a `Piece`.
+        """Returns a `Piece` that describes this backup object by the LSNs and times of its records.
 
-        `level` says how far it was merged; 0 for not at all.
+        Small objects are merged into larger ones in stages. `level` is this object's stage; 0 if it was never merged.
         """
         return Piece(level, self.first_lsn, self.last_lsn, self.first_ms, self.last_ms, size)
 

@@ -46,7 +46,8 @@ def _local(data_dir: Path) -> Store:
 def note_epoch(data_dir: Path, volume: str, epoch: int) -> None:
     """Stores the epoch with which `volume` was restored in this data directory.
 
-    A move of the backup skips the timelines with a higher epoch, because other systems created them.
+    Each restore starts a new history (a timeline) in the backup. When the backup is moved, timelines with a higher
+    epoch are skipped, because other systems created them.
     """
     _local(data_dir).replace(_EPOCHS + volume, b"%d" % epoch)
 
@@ -178,9 +179,10 @@ def _is_same(source: Store, target: Store, item: Item) -> bool:
 
 
 def _check_same_history(source: archive.Archive, target: archive.Archive, own: Collection[int]) -> None:
-    """Raises BackupError if `target` has the backup of another volume with this name.
+    """Raises BackupError if `source` and `target` are backups of different volumes that have the same name.
 
-    In the backups of one volume, commit times rise with the LSNs, and the timelines are the same.
+    Two backups of the same volume have the same timelines (branches of history), and commit times that rise with the
+    LSNs across both.
     """
     pieces: Iterator[chain.Piece] = (each for each in source.stored | target.stored if not each.timeline)
     stamps = sorted(

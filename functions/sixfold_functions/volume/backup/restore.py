@@ -506,7 +506,7 @@ class SharedPast:
                     lsn = end + 1
 
     def _block(self, lsn: int) -> list[Batch]:
-        """Returns the batches of the block that has the record at `lsn`."""
+        """Reads the block of the backup that contains the record at `lsn`, and returns its batches."""
         for tries in range(archive.TRIES):
             piece = self._piece(lsn)
             try:

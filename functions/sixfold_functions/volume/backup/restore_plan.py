@@ -1,4 +1,4 @@
-"""Decisions of a restore: the consistency point at a given time, and the events for the new volume."""
+"""Plans a volume's restore: finds its last complete append at a given time, and creates the new volume's events."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def restored(
     first_lsn: int = 1,
     first_backlink_epoch: int = 0,
 ) -> VolumeRestored:
-    """Creates the first event of `volume`, which begins with the records of the volume `source` up to `point`.
+    """Creates the first event of a restored volume. The volume starts with the records of `source` up to `point`.
 
     The event's epoch is higher than all epochs of these records. The epoch also differs for each source and LSN, so
     nodes that were created from different backups never form a quorum.

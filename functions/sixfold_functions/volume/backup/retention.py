@@ -74,7 +74,7 @@ class Pruner:
         return min(each.first_lsn for each in (*bases, *pinned)) - 1
 
     def _delete_log(self) -> None:
-        """Deletes all objects whose records are marked as deleted, and the markers that are no longer needed."""
+        """Deletes the backup objects that hold only deleted records, and deletion markers that are no longer needed."""
         kept = self._kept
         for piece in kept.stored:
             if piece.last_lsn <= kept.start_lsn:
@@ -103,8 +103,9 @@ class Pruner:
 
 
 def _bases(kept: archive.Archive, found: list[Snapshot], window_ms: int) -> list[Snapshot] | None:
-    """Returns the oldest snapshot of each timeline that was in use at or after `window_ms`.
+    """Returns the snapshots that are needed to restore any time from `window_ms` on.
 
+    These are the oldest snapshots of all timelines (branches of the backup's history) that were in use since then.
     Returns None if one of these timelines has no snapshot from `window_ms` or earlier.
     """
     bases = []

@@ -137,7 +137,10 @@ def listed(kept: archive.Archive) -> list[Snapshot]:
 
 
 def is_in_log(kept: archive.Archive, snapshot: Snapshot) -> bool:
-    """Returns whether the log has the record at which `snapshot` was taken. Raises StoreError or ObjectDamagedError."""
+    """Returns whether the backup `kept` has the log record at which `snapshot` was taken.
+
+    Raises StoreError or ObjectDamagedError.
+    """
     return snapshot.lsn <= kept.chain.last_lsn and snapshot.follows(kept.batch(snapshot.lsn))
 
 

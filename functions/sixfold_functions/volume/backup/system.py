@@ -77,10 +77,11 @@ def back_up_volumes(
 
 
 def volume_backups(url: str, at_ms: int | None = None) -> list[VolumeBackup]:
-    """Lists up to which time each volume is backed up at `url`. Blocks; needs only the store. Raises StoreError.
+    """Returns, for each volume that is backed up at `url`, the range of times to which it can be restored.
 
-    A volume is listed after the first step of its backup, also without records. `latest_ms` is less than 10 s ago while
-    the volume runs, and does not advance otherwise. With `at_ms`, restores after that time are ignored.
+    A volume is listed once its backup has started, even if it has no records. While the volume runs, `latest_ms` is
+    less than 10 s old; otherwise it does not advance. With `at_ms`, restores that were made after that time are
+    ignored. This call blocks and needs only the object store. Raises StoreError.
     """
     store = object_store.open_store(url)
     found = []
@@ -249,7 +250,10 @@ async def complete(process: Process, volume: str) -> None:
 
 
 def _source(process: Process, volume: str, request: _Request) -> archive.Archive:
-    """Opens the backup for a restore request. The backup may have moved after the request was written."""
+    """Opens the backup from which `request` restores `volume`.
+
+    If the backup was moved after the request was written, uses its new location.
+    """
     store = object_store.open_store(settings.backup_urls(process.data_dir)[-1])
     has_moved = store.url != request.url and volume in archive.volumes(store)
     return archive.Archive(store if has_moved else object_store.open_store(request.url), volume, request.timeline)

@@ -1,7 +1,8 @@
-"""Timelines of a backup: the histories of a volume that was restored under its own name. Free of I/O.
+"""Timelines: the branches in the history of a volume's backup, as in PostgreSQL. Does no I/O.
 
-A backup begins on timeline 0. Each such restore begins a timeline that shares the records of its parent up to a fork,
-as in PostgreSQL. Each timeline has its own folder, so a process that still runs on an older one cannot change it.
+A backup begins on timeline 0. Restoring the volume under its own name starts a new timeline, which shares its parent's
+records up to the branch point. Each timeline has its own folder, so a process that still runs on an older timeline
+cannot change a newer one.
 """
 
 from __future__ import annotations
@@ -47,16 +48,19 @@ Forks = Mapping[int, Timeline | None]
 
 
 def split(name: str) -> tuple[int, str]:
-    """Splits an object's name into its timeline and its name below that timeline's folder."""
+    """Splits the name of a backup object into its timeline number and the rest of the name.
+
+    A timeline is one history of a volume; a restore under the same name starts a new one.
+    """
     found = _NAME.fullmatch(name)
     return (int(found.group(1)), found.group(2)) if found else (0, name)
 
 
 def forks(timelines: Mapping[int, Timeline], number: int) -> Forks:
-    """Returns the history of the timeline `number`: this timeline, its parent, the parent's parent and so on.
+    """Returns the timeline `number` and its ancestors. A timeline is a branch of the log that a restore begins.
 
-    The keys of the result are their numbers. Only the first records of an ancestor belong to the history: those up to
-    the `fork_lsn` of the timeline that is stored as its value. The value for `number` itself is None.
+    The result maps the number of each ancestor to the timeline whose `fork_lsn` is the last LSN that is inherited from
+    this ancestor. It maps `number` itself to None.
     """
     found: dict[int, Timeline | None] = {number: None}
     lowest: Timeline | None = None
@@ -68,14 +72,18 @@ def forks(timelines: Mapping[int, Timeline], number: int) -> Forks:
 
 
 def has(history: Forks, number: int, lsn: int) -> bool:
-    """Whether `history`, a timeline with its ancestors, includes the record at `lsn` of the timeline `number`."""
+    """Whether the record at `lsn` of the timeline `number` is part of `history`.
+
+    A timeline is a branch of the backup's log. `history` is one timeline with its ancestors, each up to its fork.
+    """
     return number in history and ((fork := history[number]) is None or lsn <= fork.fork_lsn)
 
 
 def pieces_of(history: Forks, stored: Iterable[Piece]) -> Iterator[Piece]:
-    """Yields those backup objects in `stored` that have records of `history`, a timeline with its ancestors.
+    """Yields the backup objects in `stored` that have records of the timelines in `history`.
 
-    If `history` uses only the beginning of an object, the result describes only that part.
+    A timeline is a branch of the log that a restore begins. `history` is one timeline with its ancestors. If it uses
+    only the beginning of an object, the result describes only that part.
     """
     for each in stored:
         if has(history, each.timeline, each.last_lsn):
@@ -111,9 +119,10 @@ def since(timelines: Mapping[int, Timeline], at_ms: int) -> list[int]:
 
 
 def next_epoch(timelines: Mapping[int, Timeline], fork_epoch: int) -> int:
-    """Returns the first epoch of a new timeline, far above all epochs that the lost volume can have used.
+    """Returns the first epoch for a restored volume's new history (timeline).
 
-    `fork_epoch` is the epoch in which the last restored record was first written.
+    It is far above all epochs that the volume can have used before. `fork_epoch` is the epoch in which the last
+    restored record was first written.
     """
     highest = max([fork_epoch, *(each.epoch for each in timelines.values())])
     return epochs.make(epochs.counter(highest) + EPOCH_GAP, len(timelines) + 1)

@@ -46,9 +46,9 @@ second."""
 
 
 def stale_pieces(kept: archive.Archive, *, but: Collection[Piece] = ()) -> Iterator[Piece]:
-    """Yields the objects of the backup `kept` that are not encrypted under its current data key, except those in `but`.
+    """Yields the objects of the backup `kept` that are not encrypted under its current data key.
 
-    Raises StoreError.
+    Skips the objects in `but`. Raises StoreError.
     """
     current = kept.keyring.current
     for piece in sorted(kept.stored | {each.stored for each in kept.pieces}):
@@ -102,7 +102,7 @@ class BackupMaintenance:
         self._log = structlog.get_logger().bind(volume=kept.volume, store=kept.url)
 
     def begin(self, now_ms: int) -> None:
-        """Starts the deletion of expired records and the re-encryption in a thread, unless they are already running."""
+        """Starts a thread that deletes expired records from the backup and re-encrypts it, unless one is running."""
         if self._working is None or self._working.done():
             self._working = asyncio.create_task(asyncio.to_thread(self._work, now_ms))
 
@@ -128,7 +128,7 @@ class BackupMaintenance:
             )
 
     def work(self) -> None:
-        """Re-encrypts objects under old data keys, if that was requested. Raises StoreError."""
+        """Re-encrypts the backup objects that still use an old data key, if that was requested. Raises StoreError."""
         kept = self._kept
         if kept.keyring.current is None or not kept.keyring.reencrypt:
             return
@@ -157,7 +157,7 @@ class OtherVolumeError(archive.BackupError):
 
 
 class FencedError(OtherVolumeError):
-    """The volume was restored under its own name, and this process still belongs to the old volume."""
+    """This process backs up an old volume, which a restore has since replaced with a volume of the same name."""
 
     def __init__(self, kept: archive.Archive) -> None:
         super().__init__(
@@ -218,7 +218,10 @@ class BackupService:
         ready: Callable[[], None] | None = None,
         moved: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Backs up the volume until `stopping` is set or `moved` returns True. Raises OtherVolumeError."""
+        """Backs up the volume continuously. Raises OtherVolumeError.
+
+        Ends when `stopping` is set, or when `moved` reports that the backup's location has changed.
+        """
         self._is_continuous, self._moved = True, moved
         async with self._reader, self._members:
             if ready is not None:
@@ -364,7 +367,7 @@ class BackupService:
         return True
 
     async def _trim(self) -> None:
-        """Lets the nodes delete the records before the oldest snapshot."""
+        """Allows the storage nodes to delete the records that are older than the backup's oldest snapshot."""
         number, lsn = self._keeper.trimmable
         if number == self._timeline and lsn > self._trimmed_lsn:
             await trim(self._bus, self._archive.volume, lsn, clock=self._clock)
@@ -407,7 +410,7 @@ class BackupService:
         return bool(same)
 
     async def _is_the_same(self, found: VolumeRedoBatch, lsn: int) -> bool:
-        """Returns whether a node's batch with the record at `lsn` is the same as in the backup."""
+        """Returns whether `found`, a storage node's batch that contains `lsn`, equals that batch in the backup."""
         kept = await asyncio.to_thread(self._archive.batch, lsn)
         its = (kept.first_lsn, kept.origin_epoch, kept.committed_at_ms, kept.payloads)
         return its == (found.first_lsn, found.origin_epoch, found.committed_at_ms, found.payloads)

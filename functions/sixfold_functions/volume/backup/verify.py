@@ -156,7 +156,7 @@ def _broken_snapshots(
 
 
 def _broken_chain(kept: archive.Archive, whole: chain.Chain) -> Iterator[Finding]:
-    """Finds gaps between objects, and objects that do not continue the previous one."""
+    """Finds missing records between the objects of a backup, and objects that do not fit the previous object."""
     first_missing = max(whole.last_lsn, kept.start_lsn) + 1
     if whole.beyond:
         following = whole.beyond[0]

@@ -1,4 +1,7 @@
-"""Long appends in parts, with a report of what is durable after an error; and `sixfold volume follow`."""
+"""Helpers of `sixfold volume append`, and the command `sixfold volume follow`.
+
+A long append is sent in several requests. After an error, a report says which records are durable.
+"""
 
 from __future__ import annotations
 
@@ -193,7 +196,7 @@ def _merged(ranges: list[Durable]) -> list[Durable]:
 
 
 def ended(done: Appended, total: int, what: str, volume: str = placement.DEFAULT_VOLUME) -> errors.PartlyAppendedError:
-    """Creates the error for the append `done`, which stopped before its last record.
+    """Creates the error for an append that stopped before its last record. `done` is the result of that append.
 
     `what` is the word for a record in the message: `line` or `record`.
     """
@@ -277,7 +280,7 @@ async def _follow(ctx: typer.Context, volume: str, start: int | None, count: int
 
 
 async def _until(replica: VolumeReplica, stopping: asyncio.Event) -> None:
-    """Waits until `stopping` is set. Raises the error that stopped the replica."""
+    """Waits until `stopping` is set. If `replica` fails first, raises its error."""
     ended, stopped = asyncio.create_task(replica.ended()), asyncio.create_task(stopping.wait())
     try:
         await asyncio.wait([ended, stopped], return_when=asyncio.FIRST_COMPLETED)

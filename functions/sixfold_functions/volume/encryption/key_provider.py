@@ -37,7 +37,10 @@ class KeyProvider:
     """Requests data keys from KMS for one storage node or backup. `label` names it in messages."""
 
     def __init__(self, process: Process, settings: KeySettings, *, label: str, context: dict[str, str]) -> None:
-        """`context` is the encryption context of each data key, so that no other node can decrypt it."""
+        """Creates a provider of data keys for one owner: a storage node, a backup or a database.
+
+        `context` is the KMS encryption context of each data key, so that no other owner can decrypt the key.
+        """
         self._process = process
         self._settings = settings
         self._label = label

@@ -1,4 +1,7 @@
-"""Decrypted data keys of a storage node or backup, in memory only: those of its files and the one for new files."""
+"""Keeps the decrypted data keys of a storage node or backup, in memory only.
+
+These are the keys of its existing files, and the key for new files.
+"""
 
 from __future__ import annotations
 

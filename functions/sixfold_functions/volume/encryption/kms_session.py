@@ -1,7 +1,7 @@
 """KMS client for one storage node or backup, with a session of a role or of the operator.
 
-`key_provider.py` imports this module only when it needs a data key: it takes some 15 MB, which an unencrypted volume
-does not need.
+Importing this module takes about 15 MB of memory. So `key_provider.py` imports it only when a data key is needed, and
+an unencrypted volume never does.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ VARIABLES = {
 
 @dataclass(frozen=True, kw_only=True)
 class KeySettings:
-    """Where data keys come from; `VARIABLES` describes each field."""
+    """Settings for getting a volume's data keys from KMS. The constant `VARIABLES` describes each field."""
 
     kms_key: str = ""
     role: str = ""

@@ -130,17 +130,20 @@ class Acceptor(Generic[P]):
 
     @property
     def commit_lsn(self) -> int:
-        """Last LSN up to which the node holds all records and no recovery can change them."""
+        """The highest LSN up to which this node has all records and knows them to be durable.
+
+        No recovery can change these records.
+        """
         complete_lsn = self.prefix.end.last_lsn
         return complete_lsn if complete_lsn < self._durable_lsn else self._durable_lsn
 
     @property
     def joining(self) -> bool:
-        """Whether the node lost its log and its acknowledgements do not count yet."""
+        """Whether this storage node has lost its log and does not count towards a quorum yet."""
         return self._joining != 0
 
     def start(self, incarnation: int) -> None:
-        """Call it when the node's process has started.
+        """Notes that the storage node's process has started.
 
         `incarnation` identifies this run of the process. Acknowledgements are numbered from 1 again.
         """
@@ -318,7 +321,7 @@ class Acceptor(Generic[P]):
     def acknowledgement(self) -> VolumeNodeAcknowledged:
         """Creates the message that tells the writer which records this node has.
 
-        Send it only after all events that `take` accepted are fsynced.
+        Send it only after all events that the node has accepted are synced to disk.
         """
         self._ack_sequence += 1
         missing_first, missing_last = self.missing()
@@ -378,7 +381,7 @@ class Acceptor(Generic[P]):
         )
 
     def restore(self, state: NodeState[P]) -> None:
-        """Restores the state of a checkpoint."""
+        """Sets the storage node's state to `state`, which comes from a checkpoint."""
         self.incarnation, self.epoch, self.writer = state.incarnation, state.epoch, state.writer
         self.log_epoch, self._began_at = state.log_epoch, state.began_at
         self._durable_lsn, self._heard_durable_lsn = state.durable_lsn, state.heard_durable_lsn

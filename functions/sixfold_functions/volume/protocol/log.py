@@ -113,26 +113,26 @@ class Prefix(Generic[P]):
 
     @property
     def compacted_lsn(self) -> int:
-        """Last LSN of the batches that can no longer change, and that `release` has removed from memory."""
+        """Last LSN of the final batches, which can no longer change and which this log no longer holds in memory."""
         return self._floor.last_lsn
 
     @property
     def floor_epoch(self) -> int:
-        """Epoch in which the record at `compacted_lsn` was first written."""
+        """The writer epoch in which the record at `compacted_lsn`, the last one removed from memory, was written."""
         return self._floor.origin_epoch
 
     @property
     def _branch_lsn(self) -> int:
-        """LSN after which new batches continue the log. It is the log's end, unless `branch` has set an earlier LSN."""
+        """The LSN after which new batches are added: the log's end, or an earlier LSN set by the method `branch`."""
         return self.end.last_lsn if self._base is None else self._base
 
     @property
     def chained_lsn(self) -> int:
-        """Last LSN that the log reaches without a gap, including the batches that `connect` has not added yet."""
+        """Last LSN that the log reaches without a gap, counting also received batches that are not added to it yet."""
         return self._staged[-1].last_lsn if self._staged else self._branch_lsn
 
     def _chained_epoch(self) -> int:
-        """Epoch in which the record at `chained_lsn` was first written."""
+        """Returns the epoch in which the last record before the log's first gap (`chained_lsn`) was first written."""
         if self._staged:
             return self._staged[-1].origin_epoch
         lsn = self._branch_lsn
@@ -157,7 +157,7 @@ class Prefix(Generic[P]):
         return True
 
     def _follow(self, entry: Entry[P] | None) -> None:
-        """Queues the next batch `entry` for `connect`, and also the waiting batches that follow it without a gap."""
+        """Queues the batch `entry` to be appended to the log, with all waiting batches that follow it without a gap."""
         while entry is not None and entry.backlink_epoch == self._chained_epoch():
             self._staged.append(entry)
             entry = self._islands.pop(entry.last_lsn + 1, None)
@@ -168,9 +168,10 @@ class Prefix(Generic[P]):
         self._follow(self._islands.pop(self.chained_lsn + 1, None))
 
     def connect(self) -> None:
-        """Appends the waiting batches to the log, as far as they continue it without a gap.
+        """Appends the waiting batches to the log, up to the first gap.
 
-        If `branch` has chosen an earlier LSN to continue from, the log's old batches above that LSN are removed first.
+        If the method `branch` has chosen an earlier LSN to continue from, the log's batches above that LSN are removed
+        first.
         """
         if self._staged or self._base is not None:
             self._connect(len(self._staged))
@@ -179,8 +180,8 @@ class Prefix(Generic[P]):
     def connect_durable(self, durable_lsn: int) -> bool:
         """Appends the waiting batches up to `durable_lsn` to the log. Returns True if it appended any.
 
-        These batches may replace old batches at the end of the log, which may be durable too. So nothing is appended
-        until the new batches reach at least the current end of the log.
+        The new batches may replace old ones at the end of the log, and the old ones may be durable. So the log must not
+        get shorter: nothing is appended until the new batches reach at least its current end.
         """
         count = bisect.bisect_right(self._staged, durable_lsn, key=lambda entry: entry.last_lsn)
         if not count or self._staged[count - 1].last_lsn < self.complete_lsn:
@@ -216,7 +217,10 @@ class Prefix(Generic[P]):
         return released
 
     def forget_islands(self) -> None:
-        """Drops all batches that wait to be added to the log, and cancels an earlier call of `branch`."""
+        """Drops all batches that are not part of the gap-free log yet, such as those that arrived after a gap.
+
+        Also cancels an earlier call of `branch`.
+        """
         self._staged.clear()
         self._islands.clear()
         self._base = None
@@ -280,13 +284,16 @@ class Prefix(Generic[P]):
             index += 1
 
     def state(self) -> PrefixState[P]:
-        """Returns the batches in memory and the log's position, for a checkpoint. Call `take_released` first."""
+        """Returns the batches in memory and the log's position, to be saved in a checkpoint.
+
+        First call `take_released`, so that no batches are waiting for the caller.
+        """
         assert not self._released, self._released
         islands = list(self._islands.values())
         return PrefixState(self._floor, list(self._entries), list(self._staged), islands, self._base, self.seen_lsn)
 
     def restore(self, state: PrefixState[P]) -> None:
-        """Restores the state of a checkpoint."""
+        """Sets the part of a node's log that is in memory to `state`, which comes from a checkpoint."""
         self._floor, self._base, self.seen_lsn = state.floor, state.base, state.seen_lsn
         self.end = self._floor
         self._entries, self._staged = list(state.entries), list(state.staged)

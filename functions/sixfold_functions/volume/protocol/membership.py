@@ -47,7 +47,7 @@ class Membership:
 
     @property
     def settled(self) -> bool:
-        """Whether a write quorum has stored this version, so that the previous one no longer counts."""
+        """Whether a write quorum has stored this membership. The previous one is then no longer needed for quorums."""
         return not self.previous
 
     @property
@@ -126,7 +126,7 @@ class Membership:
         )
 
     def replaced(self) -> Membership:
-        """Returns the membership that completes a replacement: the old node is removed. Raises MembershipError."""
+        """Returns the volume's set of nodes after a node replacement, without the old node. Raises MembershipError."""
         return self._only(1)
 
     def undone(self) -> Membership:
@@ -147,7 +147,7 @@ class Membership:
             )
 
     def of_epoch(self, epoch: int) -> Membership:
-        """The same membership, published by the writer of `epoch`."""
+        """Returns a copy of this membership with its epoch set to `epoch`."""
         return dataclasses.replace(self, epoch=epoch)
 
     def settle(self) -> Membership:

@@ -19,7 +19,7 @@ Sets = Sequence[Sequence[str]]
 
 
 class Power(enum.Enum):
-    """What a volume can do with the available nodes."""
+    """Which operations (writes, reads, recovery) a volume supports with the storage nodes that are available."""
 
     WRITE = "writes and reads"
     READ = "reads and recovery of all durable records; no writes"

@@ -84,7 +84,10 @@ class StartPoint:
 
 
 def all_of(source: VolumeNodeAcknowledged) -> StartPoint:
-    """Returns where a new writer continues: after the last complete append of the node that sent `source`."""
+    """Returns the point where a new writer continues the log: after the last complete append that a node has.
+
+    `source` is the acknowledgement of that node.
+    """
     return StartPoint(source, source.consistent_lsn, source.consistent_epoch)
 
 
@@ -159,9 +162,9 @@ class Recovery:
         return [copy for copy, ack in self.reports.items() if tracker.is_newer(ack, self.membership)]
 
     def learn(self, membership: Membership, now: float) -> bool:
-        """Uses `membership`, which a node reported or a writer announced, if it is newer than the known one.
+        """Switches to `membership`, a set of storage nodes, if it is newer than the known one. Returns True if so.
 
-        Returns True in that case. The epoch must then be started on the new members, too.
+        It comes from a node or a writer. After a switch, the epoch must be started on the new members, too.
         """
         if membership.key <= self.membership.key or (self.state, RecoveryEvent.MEMBERS_LEARNT) not in TRANSITIONS:
             return False

@@ -214,7 +214,7 @@ class Own(NamedTuple):
 
     @property
     def missing(self) -> int:
-        """Number of records in the first gap."""
+        """Number of records that are missing in the first gap of the node's log."""
         return max(self.missing_last_lsn - self.reached_lsn, 0)
 
     @property
@@ -242,7 +242,10 @@ def own(node: Acceptor[Any], position: int) -> Own:
 
 
 def beginning(answer: VolumeReadReplied) -> VolumeLogTruncated | None:
-    """Returns the event that says at which LSN the epoch of the replying node began; None if `answer` lacks it."""
+    """Builds, from another node's reply, the event that says at which LSN that node's epoch began.
+
+    Returns None if the reply does not have this LSN.
+    """
     if answer.began_lsn < 0:
         return None
     return VolumeLogTruncated(
@@ -257,7 +260,8 @@ def beginning(answer: VolumeReadReplied) -> VolumeLogTruncated | None:
 def leads(peer: VolumeNodeAcknowledged, mine: Own) -> bool:
     """Whether this node (`mine`) can trust the records of the node that sent the acknowledgement `peer`.
 
-    The other node's epoch must not be older than this node's. It must also have all records that its epoch began with.
+    The other node's epoch must not be older than this node's. The other node must also have all records up to the start
+    of its epoch.
     """
     return peer.log_epoch == peer.epoch >= mine.epoch
 
@@ -328,7 +332,10 @@ class GossipPlan:
         return not (mine.lacks or self._checks())
 
     def due(self, mine: Own, now: float) -> Ask | None:
-        """The next request for a node in the state `mine`, or None. Call it regularly and after each reply."""
+        """Returns the next request that this storage node should send to a peer, or None.
+
+        `mine` is the node's state. Call this method regularly and after each reply.
+        """
         if self._outstanding is not None:
             return None
         checking = self._checks()
@@ -351,7 +358,7 @@ class GossipPlan:
         return bool(self._unheard) and self._checks_left > 0
 
     def _moved(self, mine: Own, *, checking: bool) -> bool:
-        """Whether records arrived since the last call, so that there is no need to ask the peers now."""
+        """Whether this node's log (`mine`) has changed since the last check. If so, it need not ask other nodes now."""
         last = self._last
         if last is None or mine.progress() != last.progress() or (mine.lacks and not last.lacks):
             return True
@@ -392,9 +399,9 @@ class GossipPlan:
         return leads(peer, mine) and peer.epoch == mine.epoch and mine.begun and peer.complete_lsn > mine.reached_lsn
 
     def answered(self, ask: Ask, status: VolumeNodeAcknowledged | None, mine: Own) -> None:
-        """Handles the reply to `ask`: the peer's status, or None after a timeout.
+        """Handles a peer's reply to the request `ask`. `status` is the peer's status, or None after a timeout.
 
-        `mine` is the node's state after the reply was applied.
+        `mine` is this storage node's state after the reply was applied.
         """
         self._outstanding = None
         before, self._last = self._last, mine

@@ -190,7 +190,8 @@ class Replica:
     def _move(self, epoch: int, kept_lsn: int = 0) -> None:
         """Switches to `epoch` if it is newer than the replica's epoch.
 
-        The switch drops the batches that wait to be applied, except those that are durable or end by `kept_lsn`.
+        The switch drops the batches that are not applied yet. It keeps those that are durable, and those that end at or
+        before `kept_lsn`.
         """
         if epoch <= self.epoch:
             return

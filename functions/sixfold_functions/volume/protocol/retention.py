@@ -1,9 +1,9 @@
-"""Which records of a volume may be deleted, from the positions of readers, backups and the user.
+"""Decides which records of a volume may be deleted, based on what its readers, its backups and its user still need.
 
-The low-water mark is the LSN below which no reader reads (Aurora's PGMRPL). It never decreases and never passes a
-reader that is alive. A reader starts at the durable LSN, and its first report arrives some time later. So the mark
-stays behind the durable LSN by the time after which a silent reader is dropped. A reader that was dropped learns it
-when it sees a mark above its own LSN.
+The low-water mark is the LSN below which no reader reads (Aurora's PGMRPL). It never decreases and never passes a live
+reader. A reader that stops reporting is dropped after a timeout. A new reader starts at the durable LSN, but its first
+report arrives later. So the mark lags behind the durable LSN by that timeout. A reader knows that it was dropped when
+it sees a mark above its own LSN.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ class Needs(NamedTuple):
 
 
 def collectable_lsn(needs: Needs) -> int:
-    """Last LSN up to which a node may delete its records.
+    """Returns the LSN up to which a storage node may delete its records.
 
-    A record may be deleted once four things hold: no recovery can need it (it is durable), the user allowed to delete
-    it, it is below the low-water mark, and every backup has it, because a backup cannot leave out records. Source:
-    Verbitski et al., "Amazon Aurora", SIGMOD 2017, section 4.2.3.
+    A record may be deleted when it is durable (so no recovery needs it), the user has allowed its deletion, no reader
+    needs it, and every backup has it. A backup cannot leave out records. Source: Verbitski et al., "Amazon Aurora",
+    SIGMOD 2017, section 4.2.3.
     """
     return min(needs)
 
@@ -69,14 +69,15 @@ class _Holder(NamedTuple):
 
 
 class BackupPositions:
-    """Positions of a volume's backups, and the LSN up to which its user allowed to delete records.
+    """Tracks up to which LSN each backup has a volume's records, and up to which LSN the user allows deletion.
 
-    A backup cannot leave out records, so records that it lacks are kept, by default without a time limit. Readers are
-    different (`ReadPoints`): they must report every few seconds. Times are seconds of one monotonic clock.
+    Records that a backup still lacks are kept, by default without a time limit, because a backup cannot have gaps. For
+    readers (`ReadPoints`), records are kept only while they report every few seconds. Times are seconds of one
+    monotonic clock.
     """
 
     def __init__(self, patience_s: float = math.inf) -> None:
-        """A backup that has not reported for `patience_s` is dropped."""
+        """Starts with no known backups. A backup that does not report its position for `patience_s` is forgotten."""
         self._patience_s = patience_s
         self._holders: dict[str, _Holder] = {}
         self.trimmed_lsn = 0

@@ -219,9 +219,9 @@ class Sequencer(Generic[T]):
         return batch
 
     def _take_single(self, payloads: list[bytes], requests: list[tuple[Request, int, int]], count_max: int) -> int:
-        """Moves waiting one-record appends to `payloads`, up to the first larger append. Returns the bytes moved.
+        """Moves the payloads of waiting appends to `payloads`, as long as each append has only one record.
 
-        This fast path handles most appends; a batch has about a thousand of them.
+        Returns the bytes moved. This fast path handles most appends; a batch has about a thousand of them.
         """
         waiting, sent, lsn, size, size_max = self._waiting, self._sent, self.last_lsn, 0, self._limits.batch_bytes_max
         while waiting and len(payloads) < count_max:

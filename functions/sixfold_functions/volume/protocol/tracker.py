@@ -1,10 +1,10 @@
 """Quorum tracker: computes the durable LSN from the acknowledgements of the storage nodes.
 
-The durable LSN (VDL) is the fourth-highest consistency point that nodes of the current epoch have on disk. A node that
-is new or lost its log does not count until it has caught up. While a node is being replaced, two sets of six nodes
-count, and the VDL is the lower result of the two. Nodes in neither set are ignored. Each LSN is rounded down to a
-consistency point before they are compared. The result is the same as rounding afterwards, because rounding keeps their
-order.
+The durable LSN (VDL) is the end of the last append that four nodes of the current epoch have on disk. A node that is
+new or lost its log does not count until it has caught up. While a node is being replaced, there are two sets of six
+nodes, and the VDL is the lower result of the two. Nodes in neither set are ignored. Each node's LSN is first rounded
+down to the end of an append (a consistency point), and then the LSNs are compared. Rounding afterwards would give the
+same result, because rounding keeps their order.
 
 The writer runs a tracker for its appends, and the function `volume.tracker` runs another one for the status. Both
 process the same events.
@@ -66,7 +66,7 @@ class QuorumTracker:
         self.copies = {copy: ack for copy, ack in self.copies.items() if copy in self._members}
 
     def begin(self, epoch: int) -> None:
-        """Starts `epoch`. Records count as durable only after they were acknowledged in it."""
+        """Starts `epoch`. From now on, only acknowledgements from this epoch make records durable."""
         self.epoch, self.durable_lsn, self._before_lsn = epoch, 0, 0
 
     def on_ack(self, ack: VolumeNodeAcknowledged) -> bool:
@@ -94,7 +94,10 @@ class QuorumTracker:
         return True
 
     def counted(self) -> dict[str, VolumeNodeAcknowledged]:
-        """Returns the newest acknowledgement of each node that has caught up with this epoch, and so counts."""
+        """Returns the newest acknowledgement of each node that counts for the quorum.
+
+        A node counts once it has caught up with the current epoch.
+        """
         return {
             copy: ack
             for copy, ack in self.copies.items()
@@ -102,9 +105,9 @@ class QuorumTracker:
         }
 
     def holds_all(self, copies: Collection[str], sets: Sets | None = None) -> bool:
-        """Whether enough of the nodes `copies` have all durable records to form a write quorum.
+        """Whether the nodes in `copies` that have all durable records form a write quorum.
 
-        The quorum is needed in each of the node sets `sets`; by default in those of the current membership.
+        A quorum is needed in each set of nodes in `sets`; by default, in each set of the current membership.
         """
         counted = self.counted()
         level = [copy for copy in copies if copy in counted and counted[copy].consistent_lsn >= self.durable_lsn]
@@ -113,8 +116,9 @@ class QuorumTracker:
     def expected_acks(self, lsn: int) -> int:
         """Estimates how many more acknowledgements will arrive until all records up to `lsn` are durable.
 
-        It counts those that are missing for a write quorum. It adds the late acknowledgements of the previous batch,
-        because they arrive first. Nodes that are further behind may be down, so no late ones are expected from them.
+        The estimate is the number still missing for a write quorum, plus the late acknowledgements of the previous
+        batch, which arrive first. Nodes that are more than one batch behind may be down, so they are not counted as
+        late.
         """
         counted = self.counted()
         level = [copy for copy, ack in counted.items() if ack.consistent_lsn >= lsn]
@@ -127,7 +131,7 @@ class QuorumTracker:
         self.durable_lsn = durable_lsn
 
     def current(self) -> list[str]:
-        """Nodes whose acknowledgements count in the epoch."""
+        """Returns the storage nodes that have caught up with the current epoch. Only their acknowledgements count."""
         return sorted(self.counted())
 
     def joining(self) -> list[str]:
@@ -218,7 +222,7 @@ class MembershipNotifier:
         self._others[ack.copy] = ack
 
     def due(self, tracker: QuorumTracker, now: float) -> list[str]:
-        """Nodes that must be informed now of the membership of `tracker`."""
+        """Returns the storage nodes to which the volume's current list of members must be sent now."""
         membership, epoch = tracker.membership, tracker.epoch
         due = [ack.copy for ack in tracker.copies.values() if ack.epoch == epoch and self._tell(ack, membership, now)]
         for copy, ack in list(self._others.items()):

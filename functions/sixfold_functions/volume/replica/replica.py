@@ -66,7 +66,7 @@ class CatchUp:
         self._lacking = asyncio.Event()
 
     def look(self) -> None:
-        """Starts a read if records are missing."""
+        """Starts to fetch records from the storage nodes if the replica is missing some."""
         if self._replica.core.missing()[1]:
             self._lacking.set()
 
@@ -153,7 +153,7 @@ class NodeSelector:
         return self.followed not in self.copies
 
     def prefer(self, answering: Container[str]) -> None:
-        """Moves the nodes in `answering` to the front."""
+        """Moves the storage nodes in `answering` to the front of the list of nodes to read from."""
         self.copies.sort(key=lambda copy: copy not in answering)
 
     def put_last(self) -> None:
@@ -292,7 +292,7 @@ class VolumeReplica:
 
     @property
     def copy(self) -> str:
-        """The storage node whose redo partition the replica reads."""
+        """The name of the storage node whose partition of the redo topic this replica reads."""
         return self._nearest.copies[0]
 
     @property
@@ -314,7 +314,7 @@ class VolumeReplica:
 
     @property
     def oldest_read_lsn(self) -> int:
-        """Lowest LSN at which a reader of this replica reads."""
+        """The lowest LSN that a reader of this replica still uses; the last applied LSN if there is no reader."""
         return min(self._held.values(), default=self._applied_lsn)
 
     async def reached(self, lsn: int, *, timeout_s: float = 10.0) -> int:
@@ -386,10 +386,10 @@ class VolumeReplica:
         return self
 
     async def _start(self) -> None:
-        """Starts all tasks.
+        """Starts the replica's background tasks.
 
-        Announcements are read first, so that nothing is missed in the meantime. Records that are already in the redo
-        partition are read from a node's log instead.
+        It first subscribes to the announcements of the durable LSN, so that it misses none during the start. It reads
+        only new records from the bus; earlier ones come from a storage node.
         """
         durable = self._bus.assign([self._durable], start=LATEST)
         await durable.__aenter__()
@@ -519,9 +519,9 @@ class VolumeReplica:
     # -- change of node------------------------------------------------------------------------------------------------
 
     async def _watch(self) -> None:
-        """Reads another node's partition if the current node was replaced or its partition stays behind.
+        """Switches to another storage node if the current one was replaced, or if its partition keeps lagging.
 
-        In the second case the partition's broker is unavailable, slow, or has lost records.
+        A partition lags if its broker is unavailable, is slow, or has lost records.
         """
         behind_since: float | None = None
         while True:

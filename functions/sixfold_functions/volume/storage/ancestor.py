@@ -17,7 +17,7 @@ from sixfold_functions.volume.storage import index, segment_log
 
 
 class AncestorMismatchError(errors.SixfoldError):
-    """The node's log was not created from the backup from which its volume was restored."""
+    """The volume was restored from a backup, but this storage node's log was not created from that backup."""
 
 
 class Past(Protocol):

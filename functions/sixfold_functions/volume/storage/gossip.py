@@ -62,7 +62,10 @@ class Gossip:
         self._log = structlog.get_logger().bind(volume=copy.node.volume, copy=copy.node.copy)
 
     async def run(self) -> None:
-        """Fetches missing records until cancelled. Raises the node's errors, which stop it."""
+        """Fetches missing records from other nodes until it is cancelled.
+
+        Errors of this storage node are raised, and stop the node.
+        """
         while True:
             idle_s = clocks.until_tick_s(self._clock.monotonic(), IDLE_LOOK_S)
             await self._clock.sleep(idle_s if self.plan.is_done(self._own()) else LOOK_S)
@@ -121,9 +124,10 @@ class Gossip:
         return part.answer.status
 
     async def _ask_several(self, ask: repair.Ask) -> tuple[repair.Ask, VolumeNodeAcknowledged | None]:
-        """Fetches the records of a large request `ask` from several other nodes in parallel.
+        """Fetches the large range of records in `ask` from several other nodes in parallel.
 
-        Returns `ask` with the name of the node that replied last, and that node's status; None if no node replied.
+        Returns a pair: `ask`, with `peer` set to the node that replied last, and that node's status. The status is None
+        if no node replied.
         """
         last_lsn, status = ask.first_lsn + ask.records - 1, None
         ahead = node_client.ReadAhead(
@@ -144,7 +148,11 @@ class Gossip:
         return ask, status
 
     async def _read_any(self, peers: list[str], first_lsn: int, last_lsn: int, *, turn: int) -> node_client.Part | None:
-        """Asks the peers in turn until one has the records. A peer that fails is not asked again."""
+        """Asks the storage nodes `peers`, one after another, for the records from `first_lsn` to `last_lsn`.
+
+        Returns the first usable reply, or None. A node that fails is removed from `peers`, unless it is the only one
+        left.
+        """
         for number in range(len(peers)):
             peer = peers[(turn + number) % len(peers)]
             part = await self._read(peer, first_lsn, last_lsn - first_lsn + 1, timeout_s=SEVERAL_TIMEOUT_S)

@@ -38,7 +38,7 @@ _COPY_BYTES = 256 * 1024
 
 
 class Place(NamedTuple):
-    """Where a batch is stored: its frame, and the number of its entry there."""
+    """The location of a batch on disk: the frame of the log that contains it, and its number within that frame."""
 
     frame: segment_log.Location
     entry: int
@@ -147,10 +147,11 @@ class Index:
             raise disk.failure(error, self._folder, self._label) from error
 
     def let_go(self, rows: int, last_lsn: int) -> bool:
-        """Deletes the index rows with numbers below `rows`, which end at `last_lsn`, by writing a new file.
+        """Deletes the first rows of the index, those with numbers below `rows`, by writing a new file.
 
-        Returns False, and changes nothing, if the disk is too full. After a crash, the file is either the old or the
-        new one. An unfinished new file is overwritten later. Raises LogFailedError.
+        `last_lsn` is the last LSN of the deleted rows. Returns False, and changes nothing, if the disk is too full.
+        After a crash, the file is either the old or the new one. An unfinished new file is overwritten later. Raises
+        LogFailedError.
         """
         self._write()
         new = self._path.with_name(self._path.name + _NEW)

@@ -98,7 +98,10 @@ def _records(batches: Iterator[VolumeRedoBatch], first_lsn: int, last_lsn: int) 
 
 
 def with_beginning(found: VolumeReadReplied, beginning: VolumeLogTruncated | None) -> VolumeReadReplied:
-    """Returns the reply `found` with the LSN at which the node's epoch began, taken from the event `beginning`."""
+    """Adds to the read reply `found` the LSN at which the storage node's current epoch began.
+
+    The LSN comes from the event `beginning`. If that is None, the reply is returned unchanged.
+    """
     if beginning is None:
         return found
     return msgspec.structs.replace(
@@ -175,8 +178,8 @@ class StorageNode:
     def open(self, now_ms: int) -> None:
         """Locks the folder, reads the log, and records this start in the log.
 
-        After that the node may send acknowledgements. They identify this run of the node by the time `now_ms`, so the
-        id increases even if the node has lost its folder.
+        After that the node may send acknowledgements. Each one has an id for this run of the node. The id is based on
+        the time `now_ms`, so it is higher than the ids of earlier runs even if the node has lost its folder.
         """
         self._disk.make_folder(self._folder)
         try:
@@ -228,7 +231,7 @@ class StorageNode:
         return msgspec.json.encode(known)
 
     def _index_released(self) -> None:
-        """Moves batches that no recovery can change any more from memory to the index."""
+        """Moves final batches from memory to the index. A batch is final if no recovery can change it."""
         for entry in self.node.prefix.take_released():
             self._index.add(index.Row(entry.first_lsn, entry.last_lsn, entry.place))
 
@@ -280,7 +283,7 @@ class StorageNode:
         return self.node.acknowledgement()
 
     def apply_from_peer(self, events: Sequence[Redo], values: Sequence[bytes] = ()) -> VolumeNodeAcknowledged | None:
-        """Applies events from another node or a backup as if they came from the partition. Fsyncs once.
+        """Stores events from another node or a backup, like events that the writer sent. Syncs the log once.
 
         `values` are the encoded events, if the caller has them. Returns the acknowledgement to send, or None if nothing
         changed.
@@ -348,7 +351,7 @@ class StorageNode:
         return found
 
     def _gone(self, wanted_lsn: int) -> str:
-        """Why the record at `wanted_lsn` is no longer available; empty if it was not deleted."""
+        """Returns an error message if the record at `wanted_lsn` was deleted; otherwise an empty string."""
         if wanted_lsn > self.compacted_lsn:
             return ""
         return (

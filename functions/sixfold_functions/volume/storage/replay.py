@@ -1,4 +1,4 @@
-"""Replay of a node's log at its start: from the newest checkpoint, or completely."""
+"""Rebuilds a storage node's state at startup by reading its log, from the newest checkpoint or from the beginning."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ class Checkpoint(msgspec.Struct, frozen=True):
 
 
 class Replay:
-    """Reads a storage node's log at its start, and rebuilds its protocol state `node` and its index `rows`.
+    """Rebuilds the state of a starting storage node from its log: the protocol state `node` and the index `rows`.
 
-    Calls `released` after each frame of the log.
+    Calls the callback `released` after each frame (one write to the log).
     """
 
     def __init__(
@@ -113,9 +113,9 @@ class Replay:
             self._pass(msgspec.json.decode(entry.data, type=Checkpoint))
 
     def _pass(self, checkpoint: Checkpoint) -> None:
-        """Handles a checkpoint in the middle of the log.
+        """Handles a checkpoint that is found in the middle of the log while the log is replayed.
 
-        Its state is loaded only if the log started anew there, or if damaged entries before it were skipped.
+        The checkpoint's state is loaded only if a new log begins there, or if damaged entries before it were skipped.
         """
         if checkpoint.afresh:
             self._restore(checkpoint)

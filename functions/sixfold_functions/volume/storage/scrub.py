@@ -388,7 +388,10 @@ class Scrubber:
             keep_position(self._mender, Position())
 
     def _steps(self, scrub: Scrub) -> Iterator[int]:
-        """Runs the check `scrub` and yields the bytes read in each step. Checks nothing if log files are missing."""
+        """Checks the node's log for damage, step by step, and yields the number of bytes read in each step.
+
+        If files of the log are missing, it logs an error and checks nothing.
+        """
         self._missing = self._mender.log.missing()
         if self._missing:  # the rest is not checked, because the node must begin with a new log
             self._log.error("files of the log are missing", action="volume.copy.damaged", segments=self._missing)

@@ -194,7 +194,7 @@ class ChunkedFile:
 
 
 class _DamagedFile:
-    """Stands in for a re-encrypted segment file whose header, and so its key, is damaged. It reads as zeros."""
+    """A stand-in for an encrypted segment file whose header with the key is damaged. Reading it returns zeros."""
 
     def __init__(self, file: File) -> None:
         self._file = file
@@ -254,13 +254,13 @@ class SegmentCipher:
         return name_of(self._label, segment)
 
     def wrapped(self, segment: int, file: File) -> File:
-        """Returns `file`, or its decrypted content if it was re-encrypted in chunks."""
+        """Returns a decrypting view of `file` if it is a re-encrypted segment, and otherwise `file` itself."""
         return opened(file, segment, self._label, self.keyring)
 
     def about(self, segment: int) -> bytes:
         """Creates the JSON header of a new segment file.
 
-        If the node is encrypted, it contains a new encrypted file key.
+        If the node encrypts its log, the header contains a new key for this file, in encrypted form.
         """
         begun = self.keyring.begin(self.name(segment))
         made, cipher = begun if begun is not None else (None, None)

@@ -317,7 +317,7 @@ class SegmentLog:
         return [segment for segment in range(self.first, self._last + 1) if segment not in there]
 
     def strays(self) -> bool:
-        """Whether there are files of segments before `first`, which a crash has left behind."""
+        """Whether a crash has left behind segment files that are older than the log's first segment."""
         return any(number < self.first for number in self._names.numbers())
 
     def begin_with(self, first: int) -> None:

@@ -282,9 +282,9 @@ def _within(place: index.Place, damage: CorruptRange) -> bool:
 
 
 def _padded(entries: list[frames.Entry], room: int) -> list[frames.Entry]:
-    """Returns the log `entries` with `room` zero bytes appended to one of them, so that they fill a given space.
+    """Returns `entries` with `room` zero bytes appended to one entry, so that they fill a given space in the log.
 
-    Only an entry of the kind LOST or MENDED can be padded. Without such an entry, nothing is added.
+    Only an entry that replaces a damaged one (kind LOST or MENDED) can be padded. If there is none, nothing is added.
     """
     if not room:
         return entries

@@ -1,8 +1,7 @@
-"""Service `volume.storage`: one storage node of a volume as a process, and its data keys.
+"""The service `volume.storage`: runs one storage node of a volume as a process, and manages its data keys.
 
-The service reads its own partition by assignment and never in a consumer group. With a group, a rebalance could give
-the partition of a stopped node to another one, and two replicas would be on one disk. The position is stored in the
-node's own log.
+The node reads one fixed partition and never joins a consumer group. In a group, a rebalance could give the partition of
+a stopped node to another node, and two replicas would be on one disk. The node stores its read position in its own log.
 """
 
 from __future__ import annotations
@@ -70,9 +69,10 @@ class KeyService:
         self._log = structlog.get_logger().bind(volume=copy.node.volume, copy=copy.node.copy)
 
     def begin(self) -> None:
-        """Deletes leftover temporary files.
+        """Prepares the storage node's files at its start.
 
-        Starts an encrypted segment if the node has a key but its newest file is plain.
+        Deletes leftover temporary files. If the node has a key but its newest segment file is unencrypted, starts an
+        encrypted one.
         """
         self._rewriter.tidy()
         keyring = self._copy.keyring
@@ -280,8 +280,9 @@ class StorageService:
     async def _start_offset(self) -> int:
         """Returns the bus offset from which the node continues to read the writer's batches.
 
-        That is the offset in the node's own log, unless the broker no longer has it. A node that lost its log, or that
-        cannot get all records from the bus, is marked as joining.
+        That is the offset that the node has stored in its log, unless the broker no longer has it. If the node lost its
+        log, or cannot get all records from the bus, it is marked as joining: it must first get the records from other
+        nodes.
         """
         kept = await self._bus.offsets(self._redo)
         position = self._copy.position
@@ -314,9 +315,9 @@ class StorageService:
         return node.epoch > (node.origin.epoch if node.origin is not None else 0)
 
     async def _register(self) -> None:
-        """Publishes the node's first acknowledgement to a writer on the membership topic, as proof that it had a log.
+        """Records on the membership topic that this node has had a log, by publishing an acknowledgement there.
 
-        Call it before each acknowledgement is sent.
+        Does so only once, and only after the node has heard from a writer. Call it before each acknowledgement is sent.
         """
         if not self._registered and self._has_heard_writer():
             await self._publish(self._record(self._copy.node.acknowledgement(), self._topics.membership))

@@ -1,7 +1,7 @@
-"""State sync: a node continues at the start of a peer's log, if no peer keeps the records that it lacks.
+"""Lets a storage node skip missing records that all other nodes have deleted ("state sync").
 
-`protocol/repair.py` decides when this is necessary. While the node copies the following records, it reports a read
-point, so that the other nodes keep them.
+The node continues at the oldest record of another node. `protocol/repair.py` decides when this is necessary. While the
+node copies the records from there on, it reports its read position, so that the other nodes keep them.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ HOLD_S = 1.0
 
 
 def begin(copy: StorageNode, answer: VolumeReadReplied) -> VolumeNodeAcknowledged | None:
-    """Makes the node `copy` skip deleted records and continue at the oldest record of the node that sent `answer`.
+    """Makes the node `copy` skip records that another node has deleted. `answer` is that node's reply.
 
-    If `copy` already has the record before that one, it keeps its own log. Returns the acknowledgement to send, or None
-    if nothing changed.
+    `copy` continues at the other node's oldest record. If it already has the record before that one, it keeps its own
+    log. Returns the acknowledgement to send, or None if nothing changed.
     """
     events, end = repair.leading(answer, repair.own(copy.node, copy.position)), repair.end_of(answer)
     if events is None or end is None:
@@ -48,9 +48,9 @@ def begin(copy: StorageNode, answer: VolumeReadReplied) -> VolumeNodeAcknowledge
 
 
 class StateSync:
-    """Restarts a storage node's log at the oldest record of another node, if all nodes have deleted what it lacks.
+    """Lets a storage node skip missing records that all other nodes have deleted.
 
-    Start `run` as a task.
+    The node's log then restarts at the oldest record of another node. Start `run` as a task.
     """
 
     def __init__(
@@ -113,9 +113,9 @@ class StateSync:
         return repair.own(self._copy.node, self._copy.position)
 
     async def _look(self) -> None:
-        """Asks the other nodes what they keep.
+        """Asks the other storage nodes which records they still have.
 
-        If all have deleted what this node lacks, skips to their oldest record.
+        If all of them have deleted the records that this node lacks, this node skips ahead to their oldest record.
         """
         node = self._copy.node
         async with NodeClient(self._bus, registry=self._registry, clock=self._clock, volume=node.volume) as reader:
@@ -148,7 +148,7 @@ class StateSync:
         return True
 
     async def _hold(self) -> None:
-        """Publishes this node's position every second while it catches up, so that others keep the later records."""
+        """Publishes this node's LSN every second while it catches up, so that its peers keep the records it needs."""
         told = 0
         while True:
             await self._needs.wait()

@@ -1,7 +1,7 @@
 """Publishes the durable LSN and the results of append requests on `volume.durable`.
 
-Results are published at once. Each redo batch contains the durable LSN too, so a mere increase is published only if no
-batch follows soon. Replicas wait for it.
+Results are published at once. Read replicas wait for the durable LSN, but each batch of records also carries it. So a
+new durable LSN without results is published only if no batch follows soon.
 """
 
 from __future__ import annotations
@@ -71,14 +71,14 @@ class Announcer:
         """Whether nothing changed in the last interval."""
 
     def add(self, results: list[Result]) -> None:
-        """Adds results of append requests to the next announcement."""
+        """Queues the results of append requests, so that the writer publishes them with its next announcement."""
         self._results.extend(results)
         self._due.set()
 
     def advanced(self) -> None:
-        """Call it when the durable LSN has increased.
+        """Notes that the volume's durable LSN has increased, and announces the new LSN soon.
 
-        The new LSN is announced soon, unless a redo batch carries it first.
+        No announcement is needed if a batch of records carries the new LSN first.
         """
         if self._idle:
             self._due.set()
@@ -86,7 +86,7 @@ class Announcer:
             self._soon = asyncio.get_running_loop().call_later(SOON_S, self._look)
 
     def check(self) -> None:
-        """Triggers an announcement if the writer's state changed while the announcer was idle. Call it regularly."""
+        """Wakes the idle task that publishes the durable LSN, if the writer's state has changed. Call it regularly."""
         if self._idle and self._state() != self._announced:
             self._due.set()
 
@@ -96,7 +96,7 @@ class Announcer:
             self._due.set()
 
     async def run(self) -> None:
-        """Publishes announcements until cancelled."""
+        """Publishes the volume's durable LSN and the results of appends, until cancelled."""
         while True:
             try:
                 async with asyncio.timeout(None if self._idle else QUIET_S):
@@ -108,7 +108,7 @@ class Announcer:
             await self.flush()
 
     async def flush(self) -> None:
-        """Publishes all new results and the durable LSN. Returns once they are stored."""
+        """Publishes the new results of append requests, and the durable LSN. Returns once the bus has stored them."""
         if not self._results and self._state() == self._announced:
             return
         while True:

@@ -78,15 +78,15 @@ class ChangeSignal(asyncio.Event):
     """An asyncio event for repeated notifications: each call of `next` waits for a new `set`."""
 
     async def next(self) -> None:
-        """Waits until the event is set the next time."""
+        """Waits for the next call of `set`. Earlier calls do not count."""
         self.clear()
         await self.wait()
 
 
 class AppendQueue(abc.ABC):
-    """Base class of the writer: accepts appends until the writer fails.
+    """Base class of a volume's writer: accepts appends until the writer fails.
 
-    Use it as an async context manager. Entering takes over the volume.
+    Use it as an async context manager. At the start of the block, it takes over the volume from earlier writers.
     """
 
     def __init__(self, *, volume: str, name: str, clock: clocks.Clock | None, settings: WriterSettings | None) -> None:

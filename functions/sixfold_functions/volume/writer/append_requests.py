@@ -1,4 +1,4 @@
-"""Service `volume.writer`: appends for other processes, requested on the topic `volume.append`.
+"""Appends the records that other processes send to the topic `volume.append` (the service `volume.writer`).
 
 Each request is appended at most once, even if the writer changes, and exactly once unless it expires. The offset of a
 request is stored with its records in the nodes' logs. So a new writer knows which requests the volume contains
@@ -23,7 +23,7 @@ must stay below a topic's record limit."""
 
 
 class AppendRequests:
-    """Passes requests from `volume.append` to a writer."""
+    """Reads append requests from the topic `volume.append`, and passes them to the volume's writer."""
 
     def __init__(self, writer: VolumeWriter) -> None:
         self._writer = writer
@@ -31,7 +31,7 @@ class AppendRequests:
         self._log = structlog.get_logger().bind(volume=writer.volume)
 
     async def run(self) -> None:
-        """Processes requests until cancelled, once the writer has taken over the volume."""
+        """Waits until the writer has taken over the volume, then processes append requests until cancelled."""
         writer = self._writer
         await writer.succeeded.wait()
         end = (await writer.bus.offsets(self._partition)).end

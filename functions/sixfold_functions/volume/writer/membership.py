@@ -1,4 +1,4 @@
-"""Membership of a volume as managed by its writer, which reads it from the nodes, changes and announces it.
+"""Lets a volume's writer read, change and announce the membership: the list of the volume's storage nodes.
 
 `protocol/membership.py` has the protocol, and `protocol/tracker.py` the decisions. This module sends the events and
 answers the requests.
@@ -94,7 +94,7 @@ class MembershipManager:
         return False
 
     def adopt(self) -> None:
-        """After a takeover, sends the current membership to all nodes again, under this writer's epoch."""
+        """After a takeover, sends the list of the volume's nodes to all nodes again, with this writer's epoch."""
         self._use(self._now.of_epoch(self._writer.recovery.epoch))
         if self._now.version:
             self._tell(tracker.nodes_to_notify(self._now))
@@ -102,7 +102,7 @@ class MembershipManager:
     # -- changes---------------------------------------------------------------------------------------------------
 
     def on_other(self, ack: VolumeNodeAcknowledged) -> None:
-        """Remembers the acknowledgement of a non-member, so that a removed node is told of its removal."""
+        """Remembers an acknowledgement from a node that is not a member, so that a removed node can be informed."""
         self._notifier.on_other(ack)
 
     def check(self, now: float) -> None:

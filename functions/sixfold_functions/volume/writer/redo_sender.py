@@ -1,4 +1,4 @@
-"""Sends redo to the nodes' partitions so that an unavailable zone does not delay the others.
+"""Sends the writer's log records (redo) to the storage nodes, without letting an unavailable zone delay other zones.
 
 Normally each batch is published to all nodes in one call. If a call hangs or fails because a zone's broker is
 unavailable, each node gets its own lane: a bounded queue with one call at a time. A full lane drops new batches. Its
@@ -188,7 +188,7 @@ class Transport(Protocol):
     """Sends encoded events to nodes: a `PartitionSender`, or the bus of a simulator."""
 
     def send(self, parcel: EncodedBatch, copies: Iterable[str]) -> None:
-        """Sends `parcel` to the partitions of `copies` without waiting."""
+        """Sends the event `parcel` to the partitions of the storage nodes named in `copies`, without waiting."""
 
 
 class RedoSender:
@@ -240,9 +240,9 @@ class RedoSender:
         return EncodedBatch(record.value, record.headers)
 
     def batch(self, batch: sequencer.Batch) -> VolumeRedoBatch:
-        """Builds the event that carries `batch` to the nodes.
+        """Builds the event that carries `batch` to the storage nodes.
 
-        Adds the epoch, the durable LSN and the limits for deletion.
+        Adds the epoch, the durable LSN, and the LSNs that tell the nodes which old records they may delete.
         """
         epoch = self._recovery.epoch
         low_water_lsn = self.low_water(self._sequencer.durable_lsn)

@@ -1,4 +1,4 @@
-"""Repairs gaps of storage nodes with records from the writer's memory or from another node."""
+"""Sends storage nodes the records that they lack, from the writer's memory or from another node."""
 
 from __future__ import annotations
 

@@ -1,11 +1,11 @@
-"""Retention of a volume as managed by its writer: read points, backups, and the user's retention rule.
+"""Decides in the writer which old records of a volume must stay: for readers, backups and the retention rule.
 
-Replicas report their read points on `volume.read.points`. Readers in the writer's process register here. Backups,
-`sixfold volume trim` and retention rules use the topic `volume.retention`. It is compacted, so the writer finds the
-last state at its start.
+Replicas report the LSN at which they read on `volume.read.points`. Readers in the writer's process register here.
+Backups, `sixfold volume trim` and retention rules use the topic `volume.retention`. It is compacted, so the writer
+finds the last state at its start.
 
-The writer sends the low-water mark and the last LSN that all backups have with its redo. Nodes store both
-(`Acceptor.low_water_lsn`), and readers receive them.
+With its batches, the writer sends two LSNs: the lowest that a reader needs (the low-water mark), and the last that all
+backups have. Nodes store both (`Acceptor.low_water_lsn`), and readers receive them.
 """
 
 from __future__ import annotations

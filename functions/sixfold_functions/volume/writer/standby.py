@@ -1,8 +1,9 @@
-"""Waits until a volume has no writer. In a system of several zones each zone has one, and all but one wait here.
+"""Lets a standby writer wait until the volume has no active writer.
 
-A writer sends a batch at least every ten seconds, also while it is idle, and the nodes acknowledge each one. If they are
-silent for longer, a waiting writer takes over. A wrong guess loses nothing: the new epoch stops the old writer. The
-batches themselves cannot be counted, because the partitions of a lost zone have no leader.
+In a system of several zones, each zone runs a writer, but only one is active. The active writer sends a batch at least
+every ten seconds, also while it is idle, and the storage nodes acknowledge each one. If no acknowledgement comes for
+longer, a standby writer takes over. A needless takeover loses nothing: the new epoch stops the old writer. The standby
+watches acknowledgements instead of batches, because the batches' partitions in a lost zone have no leader.
 """
 
 from __future__ import annotations
@@ -21,9 +22,10 @@ JITTER_S = 6.0
 
 
 async def until_no_writer(bus: Bus, volume: str, *, clock: clocks.Clock, rng: random.Random) -> None:
-    """Returns once no node has acknowledged anything for `WRITER_SILENT_S`, or at once if none ever has.
+    """Waits until the volume seems to have no writer: no storage node has acknowledged for `WRITER_SILENT_S`.
 
-    Time in which the bus does not respond does not count, because the fault may be in this zone.
+    Returns at once if no node has ever acknowledged anything. Time in which the bus does not respond is not counted,
+    because the fault may be in this process's own zone.
     """
     acks = TopicPartition(placement.topics(volume).acks, 0)
     silent_s = WRITER_SILENT_S + rng.uniform(0.0, JITTER_S)

@@ -20,9 +20,9 @@ latest records."""
 
 
 async def announce_recovered_results(writer: WriterState) -> int:
-    """Announces the results of append requests that an earlier writer left without an announcement.
+    """Publishes the results of append requests that an earlier writer stored but did not answer.
 
-    Returns the next offset of `volume.append` to read.
+    Returns the offset at which to continue reading requests from the topic `volume.append`.
     """
     assert writer.recovery.beginning is not None
     source, last_lsn = writer.recovery.beginning.source, writer.recovery.beginning.durable_lsn
@@ -136,7 +136,10 @@ def truncate(writer: WriterState, members: MembershipManager) -> None:
 
 
 def establish(writer: WriterState) -> None:
-    """Completes the takeover, so that appends get LSNs. Call it once a write quorum has all records taken over."""
+    """Completes a new writer's takeover of the volume. From then on, appends get LSNs.
+
+    Call it once a write quorum has all the records that the writer took over.
+    """
     recovery = writer.recovery
     beginning = recovery.beginning
     assert beginning is not None

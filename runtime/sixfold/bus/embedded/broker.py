@@ -38,7 +38,7 @@ class _Waiting(NamedTuple):
 
 
 class _Delivered(protocol.Stored, frozen=True):
-    """A batch that its writer has also sent directly to the channel that reads its partition."""
+    """A stored batch that its producer has also sent directly to the partition's reader, bypassing the broker."""
 
 
 class Committer:
@@ -195,9 +195,10 @@ class PendingFetches:
                 self._by_partition.setdefault(partition, set()).add(key)
 
     def wake(self, news: Mapping[int, protocol.Stored]) -> None:
-        """Answers the fetches that wait for the partitions in `news`, which has the last new batch of each partition.
+        """Answers the waiting fetch requests for partitions that have new records.
 
-        Most fetches need only this batch, which then is not read from the file.
+        `news` has the newest batch of each such partition. Most fetches need only this batch, so they are answered
+        without reading the file.
         """
         for partition, last in news.items():
             for key in list(self._by_partition.get(partition, ())):
@@ -212,7 +213,10 @@ class PendingFetches:
                     self._forget(key)
 
     def _has_one_channel(self, partition: int) -> bool:
-        """Whether only one channel reads `partition`. With several, it is unknown which one got a batch directly."""
+        """Whether only one channel reads `partition`.
+
+        A writer can send a batch directly to a channel. With several channels, the broker cannot tell which one got it.
+        """
         keys = self._by_partition[partition]
         return len(keys) == 1 or sum(self._waiting[key][1].stream for key in keys) == 1
 
@@ -308,7 +312,7 @@ class Broker:
         loop: asyncio.AbstractEventLoop,
         stop: Callable[[], None],
     ) -> None:
-        """`stop` is called after a disk error, so that another process takes over the log."""
+        """The broker calls `stop` after a disk error, so that another process takes over the log in `store`."""
         self._store = store
         self._stop = stop
         self._closed = False

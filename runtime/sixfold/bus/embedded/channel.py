@@ -61,9 +61,10 @@ _ANSWER = Head(-1, 0, settled=False)
 
 
 class Inbox:
-    """The datagram socket on which a channel receives the records of its partition directly from their writers.
+    """A datagram socket on which the reader of a partition receives records directly from their writers.
 
-    If several channels read the partition, the one that wrote most recently has the socket.
+    If several readers (`Channel` objects) read the same partition, the socket belongs to the one that has most recently
+    written records itself.
     """
 
     def __init__(self, folder: Path, received: Callable[[Head, bytes], None]) -> None:
@@ -75,9 +76,9 @@ class Inbox:
         self._buffer = mmap.mmap(-1, _HEAD.size + BATCH_BYTES_MAX, mmap.MAP_PRIVATE)  # takes memory only where used
 
     def claim(self, partition: int) -> None:
-        """Opens the socket of `partition`, unless this inbox still has it.
+        """Opens the socket on which writers send records of `partition` directly, unless it is already open here.
 
-        Errors are ignored: without the socket, the records arrive through the log.
+        Errors are ignored: without the socket, the records arrive more slowly, through the log.
         """
         if self.is_mine():
             return
@@ -94,7 +95,7 @@ class Inbox:
             undo.pop_all()
 
     def is_mine(self) -> bool:
-        """Whether this inbox has the partition's socket."""
+        """Whether this inbox is open, and no other inbox has replaced its socket file since it was opened."""
         try:
             return self._socket is not None and self._path.stat().st_ino == self._inode
         except OSError:
@@ -129,7 +130,7 @@ def _datagram_socket() -> socket.socket:
 
 
 class Outbox:
-    """Sends encoded records as datagrams directly to the channel that reads their partition, past the log."""
+    """Sends encoded records as datagrams directly to the reader of their partition, bypassing the log."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -469,16 +470,16 @@ class EmbeddedChannel:
             self._wake()
 
     def reconnected(self) -> None:
-        """Repeats the waiting fetch after a reconnect, and the last record that was passed to `send`.
+        """After a reconnect, repeats the pending fetch request, and stores the last record passed to `send` again.
 
-        The previous owner of the log may not have stored that record.
+        The process that owned the log before may not have stored that record.
         """
         if self._number and self._fetch_bytes > 0:
             self._fetch()
         self._store_last()
 
     def failed(self, error: errors.SixfoldError) -> None:
-        """Gives up the current fetch. `receive` raises `error`, and its next call fetches again."""
+        """Handles a failed fetch: `receive` raises `error` once, and the next call of `receive` fetches again."""
         self._drop_fetch()
         self._error = error
         self._wake()

@@ -1,4 +1,4 @@
-"""A client's view of the log: topics with their partition ids, offsets, and appending records."""
+"""The client side of the embedded bus: caches topics and partition ids, looks up offsets, and appends records."""
 
 from __future__ import annotations
 

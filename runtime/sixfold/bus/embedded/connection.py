@@ -1,9 +1,9 @@
-"""A client's connection to the owner of the log. It survives changes of the owner.
+"""A client's connection to the process that owns the embedded log. It reconnects when the owner changes.
 
-`call` sends a request and returns its reply. When the connection breaks, the client tries to get the lock. It then
-either becomes the owner or connects to the new one. Consumers rejoin their groups, and requests without a reply are
-sent again in order, marked as retries. Nothing is lost, and the owner recognises writes that its predecessor had
-stored. A call fails if the owner is alive but does not respond.
+`call` sends a request and returns its reply. When the connection breaks, the client tries to get the log's lock. It
+then either becomes the owner or connects to the new one. Consumers rejoin their groups, and requests without a reply
+are sent again in order, marked as retries. Nothing is lost, and the new owner recognises writes that the previous one
+had stored. A call fails if the owner is alive but does not respond.
 """
 
 from __future__ import annotations
@@ -136,7 +136,7 @@ class Calls:
         self._heard_s = math.inf
 
     def resend(self) -> Iterator[protocol.Call]:
-        """Yields the unanswered requests in order, to send them to the new owner of the log."""
+        """Yields the unanswered requests in order, so that they can be sent again to a new broker process."""
         self.heard()
         for call in list(self._calls.values()):
             if call.future.done():
@@ -287,7 +287,7 @@ class BrokerConnection:
 
     @property
     def folder(self) -> Path:
-        """The folder of the log."""
+        """The folder that holds the log of the embedded bus."""
         return self._folder
 
     @property
@@ -338,9 +338,9 @@ class BrokerConnection:
     ) -> list[int]:
         """Appends records, stores state and commits offsets atomically. Returns the base offsets of the batches.
 
-        If the owner dies before it replies, the next owner gets the same write again. Raises BusUnavailableError if no
-        owner responds; the records may have been stored then. With `keep`, this is an InDoubtError. Pass its `call` to
-        `again` to wait for the same write, so that it is stored only once.
+        If the process that owns the log dies before it replies, the write is sent again to the next owner. Raises
+        BusUnavailableError if no owner responds; the records may or may not be stored then. With `keep`, that error is
+        an InDoubtError: `again(error.call)` waits for the same write, so it is stored only once.
         """
         request = protocol.Write(
             producer=self.producer,
@@ -367,8 +367,8 @@ class BrokerConnection:
     async def call(self, request: protocol.Call, kind: type[R], *, keep: bool = False) -> R:
         """Sends `request` to the process that owns the log, and returns the reply, which has the type `kind`.
 
-        Raises the error that this process reports, or BusUnavailableError if it does not respond. With `keep`, the
-        latter is an InDoubtError, which lets the caller wait again.
+        Raises the error that the owner reports. If the owner does not respond, raises BusUnavailableError, or with
+        `keep` an InDoubtError, after which the caller can wait for the reply again.
         """
         if self._closed:
             raise BusUnavailableError("the bus is not open; use it inside `async with`")

@@ -39,7 +39,7 @@ _REMEMBERED = 8
 
 
 class FetchState:
-    """The fetch requests of one consumer: the waiting one, and earlier ones that may still be answered."""
+    """Tracks the fetch requests of one consumer: the current one, and earlier ones that may still get a reply."""
 
     def __init__(self) -> None:
         self._token = 0
@@ -47,9 +47,9 @@ class FetchState:
         self._partitions: frozenset[int] = frozenset()
 
     def fetch(self, consumer: int, wants: Mapping[int, int], bytes_max: int) -> protocol.Fetch | None:
-        """Creates a fetch request for `wants`, which has the next offset to read by partition id.
+        """Creates a fetch request. `wants` maps each partition id to the next offset to read.
 
-        Returns None if `wants` is empty, or if the waiting request already covers all these partitions.
+        Returns None if `wants` is empty, or if the pending fetch request already includes all these partitions.
         """
         if not wants or self._partitions.issuperset(wants):
             return None
@@ -293,7 +293,10 @@ class BaseConsumer:
         return taken
 
     def _pump(self) -> None:
-        """Requests more records for the partitions whose buffers are low, unless they are all requested already."""
+        """Requests more records for the partitions that have little data in their buffers.
+
+        Does nothing if all of these records were already requested.
+        """
         if not self._number:
             return
         wants = {
@@ -306,7 +309,7 @@ class BaseConsumer:
             self._link.post(fetch)
 
     def _again(self) -> None:
-        """Abandons the fetch that waits at the owner of the log, and sends a new one."""
+        """Abandons the fetch request that is waiting at the broker, and sends a new one."""
         self._asked.give_up()
         self._pump()
 
@@ -334,7 +337,7 @@ class BaseConsumer:
         self._wake()
 
     def reconnected(self) -> None:
-        """Sends the waiting fetch again, to the new owner of the log."""
+        """Sends the unanswered fetch request again after a reconnect, to the process that now owns the log."""
         self._again()
 
     def failed(self, error: errors.SixfoldError) -> None:

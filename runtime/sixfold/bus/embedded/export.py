@@ -1,8 +1,8 @@
 """Export of the embedded log for a backup, and import into a new log. `sixfold.bus.changes` has the format.
 
-The broker makes each page between two commits, so a complete page ends at one moment of the whole log. For tables, it
-remembers the keys that changed since the last page. It does so only in memory, and only while somebody exports. An
-export that it does not know gets all rows.
+An export is read in pages. The broker builds each page between two commits, so a complete page ends at the same moment
+for the whole log. For tables, the broker remembers which keys changed since the last page, but only in memory and only
+while an export runs. If the broker does not know an export, it sends all rows.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class Exports:
                 del self._exports[name]
 
     def page(self, session: int, request: protocol.Export) -> changes.Page:
-        """Returns the next page of an export."""
+        """Returns the next page of the bus's changes (topics, records and table rows) for a backup."""
         known = self._exports.pop((session, request.number), None)
         export = known or _Export()
         self._keep(dict([*self._exports.items(), ((session, request.number), export)][-EXPORTS_MAX:]))

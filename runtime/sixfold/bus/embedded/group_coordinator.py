@@ -1,6 +1,6 @@
 """Consumer groups of the embedded bus: assigns partitions to members and rebalances.
 
-Runs in the log's owner.
+This code runs in the one process that owns the embedded log.
 """
 
 from __future__ import annotations
@@ -98,9 +98,10 @@ def _keeper(share: Share, ids: Sequence[int], current: Mapping[int, int]) -> int
 def _next_move(
     held: Mapping[int, set[Share]], spread: Mapping[tuple[int, Members], int]
 ) -> tuple[Share, int, int] | None:
-    """Returns the next move that balances a group: a share of partitions, its present member and its new member.
+    """Returns the next move that balances a consumer group, as (share, present member, new member).
 
-    Returns None if no move makes the members' numbers of shares more even.
+    A share is a set of partitions that are always assigned together. Returns None if no move spreads the shares more
+    evenly over the members.
     """
     by_load = sorted(held, key=lambda member: len(held[member]))
     for giver in reversed(by_load):
@@ -127,7 +128,7 @@ def _next_move(
 
 
 class Verb(enum.Enum):
-    """What the coordinator tells a group member about partitions: take them, release them, or they are lost."""
+    """The kind of instruction that a group member gets: take partitions, release them, or treat them as lost."""
 
     GRANT = "grant"
     REVOKE = "revoke"
@@ -162,10 +163,10 @@ class Group:
         return [partition for partition, owner in self._owner.items() if owner == member]
 
     def join(self, member: int, topics: frozenset[str], claims: Iterable[int] = ()) -> list[int]:
-        """Adds a member, and returns the partitions that it keeps.
+        """Adds a member to the consumer group. Returns the partitions of `claims` that it may keep.
 
-        `claims` are the partitions that it had before a change of the log's owner. It keeps those that no other member
-        owns.
+        `claims` are the partitions that the member had before another process became the broker. It keeps those that no
+        other member owns.
         """
         self.members[member] = topics
         held = [partition for partition in claims if partition not in self._owner]
@@ -196,7 +197,7 @@ class Group:
         return released
 
     def expire(self, revoke: Action) -> list[Action]:
-        """Called at the deadline of a revocation. Takes away the partitions that were not released."""
+        """Takes away the partitions that a member has not released by the deadline of the revocation `revoke`."""
         late = [partition for partition in revoke.partitions if self._revoking.get(partition) == revoke.serial]
         self.release(revoke.member, late)
         return [Action(Verb.LOSE, revoke.member, tuple(late))] if late else []

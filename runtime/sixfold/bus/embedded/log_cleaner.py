@@ -1,10 +1,10 @@
-"""Retention and compaction of the embedded log, in small steps between other work of the owner.
+"""Retention and compaction of the embedded log. They run in small steps, between reads and writes.
 
 Compaction keeps the newest record of each key at its offset, and deletes tombstones after a delay. It works like
-Kafka's cleaner. First, the uncompacted part gives the newest offset of each key. Then the log is rewritten up to there
-in short steps, so no commit waits long. Each step may be interrupted, because a record is deleted only after a newer
-one with its key was stored durably. The last record of a partition always stays, so that a reader can reach the
-partition's end.
+Kafka's cleaner. First, it reads the part that is not compacted yet, to find the newest offset of each key. Then it
+rewrites the log up to the end of that part in short steps, so no commit waits long. Each step may be interrupted,
+because a record is deleted only after a newer one with its key was stored durably. The last record of a partition
+always stays, so that a reader can reach the partition's end.
 """
 
 from __future__ import annotations

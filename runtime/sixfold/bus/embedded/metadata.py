@@ -44,7 +44,7 @@ class Catalogue:
     def create(self, specs: Sequence[TopicSpec]) -> bool:
         """Creates missing topics. Returns whether any was created.
 
-        Raises TopicConflictError if one exists with other partitions; then none is created.
+        Raises TopicConflictError if a topic exists with a different number of partitions; then none is created.
         """
         new: dict[str, TopicSpec] = {}
         for spec in specs:
@@ -129,9 +129,9 @@ _MEMBER = "member:"
 
 
 class ShutdownMarkers:
-    """Entries in the log that tell the next owner of the log whether clients will reconnect.
+    """Markers that tell the next process that owns the embedded log whether clients will reconnect to it.
 
-    The process that owns the log writes them. It removes them when it stops cleanly and no client remains.
+    The current owner stores them in the log. It removes them when it stops cleanly and no client remains.
     """
 
     def __init__(self, store: Store) -> None:
@@ -147,7 +147,10 @@ class ShutdownMarkers:
         self._change(add=[_OWNER], remove=gone)
 
     def members_come(self, process: int) -> None:
-        """Stores a marker when a process joins a consumer group, so that the next owner waits for it to reconnect."""
+        """Stores a marker that `process` has joined a consumer group.
+
+        After a restart of the broker, the marker makes the new broker wait for that process to reconnect.
+        """
         name = f"{_MEMBER}{process}"
         if name not in self._members and self._change(add=[name]):
             self._members.add(name)

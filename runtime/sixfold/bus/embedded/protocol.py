@@ -190,9 +190,9 @@ class DeleteTopic(_Message, tag=4, kw_only=True):
 
 
 class Write(_Message, tag=5, kw_only=True):
-    """Appends records, stores state and commits offsets atomically.
+    """A request to append records, store state and commit offsets, all atomically.
 
-    `retry` is set if an earlier owner of the log may already have stored the write.
+    `retry` is set if the request is sent again, and the process that owned the log before may already have stored it.
     """
 
     id: int = 0
@@ -260,7 +260,7 @@ class Fetch(_Message, tag=11, kw_only=True):
 
 
 class Join(_Message, tag=12, kw_only=True):
-    """Joins a group, or rejoins it after a change of the log's owner.
+    """A request to join a consumer group, or to rejoin it after another process has taken over the log.
 
     `claims` are the partitions that the member had before.
     """
@@ -296,7 +296,10 @@ class AlterTopic(_Message, tag=15, kw_only=True):
 
 
 class Forward(_Message, tag=16, kw_only=True):
-    """Appends one payload to several partitions, for a channel. Not synced to disk; may be stored twice."""
+    """A request to append one batch to several partitions, sent by a `Channel` (the bus's fast, low-level connection).
+
+    The batch is not synced to disk, and may be stored twice.
+    """
 
     id: int = 0
     """0 if no reply is needed."""
@@ -376,7 +379,10 @@ class Fetched(_Message, tag=29, kw_only=True):
 
 
 class Joined(_Message, tag=30, kw_only=True):
-    """Reply to `Join`. `held` has the partitions that the member keeps; `kind` and `message` describe an error."""
+    """The reply to a request to join a consumer group.
+
+    `held` has the partitions that the member keeps. `kind` and `message` describe an error.
+    """
 
     consumer: int
     held: list[int]

@@ -110,9 +110,10 @@ class Layout:
         batch_bytes_max: int,
         number_of: Callable[[NewRecord, int], int],
     ) -> None:
-        """Raises UsageError, RecordTooLargeError or UnknownTopicError for a record that cannot be stored.
+        """Encodes `records` and groups them into batches by partition.
 
-        `number_of` returns the partition of a record for a given partition count.
+        `number_of` returns the partition of a record for a given partition count. Raises UsageError,
+        RecordTooLargeError or UnknownTopicError for a record that cannot be stored.
         """
         self._count = len(records)
         self._all: list[_Open] = []

@@ -1,7 +1,7 @@
-"""Runs the owner of the embedded log: a thread with its own event loop, the open store and the socket.
+"""The server of the embedded log. It runs in a thread of the one process that owns the log.
 
-It has its own thread so that a handler that blocks the owner's main event loop does not block all other processes. It
-holds the lock as long as it runs.
+The thread has its own event loop, the open SQLite file and the socket. So a handler that blocks the main event loop
+does not block all other processes. The server holds the log's file lock as long as it runs.
 """
 
 from __future__ import annotations

@@ -42,7 +42,7 @@ def found(error: Exception) -> bool:
 
 
 def described(path: Path, error: object) -> BusError:
-    """The error for all requests to the damaged log at `path`."""
+    """Creates the error that every request gets after the log at `path` was found to be damaged."""
     return BusError(
         f"the log {path} is damaged: {error}. Reading and writing are disabled: stop the processes that use "
         "it, then restore it from a copy, or move it away to start with an empty log"
@@ -319,11 +319,11 @@ class Store:
 
     @property
     def checkpoint_due(self) -> bool:
-        """Whether the write-ahead log is long enough to be moved into the file."""
+        """Whether SQLite's write-ahead log is long enough to be moved into the database file."""
         return self._wal_pages >= self.settings.checkpoint_pages
 
     def checkpoint(self) -> None:
-        """Moves the write-ahead log into the file. If the disk is full, this is tried again later."""
+        """Moves SQLite's write-ahead log into the database file. If the disk is full, this is tried again later."""
         self._wal_pages = 0
         with contextlib.suppress(apsw.FullError):
             self.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
@@ -373,9 +373,9 @@ class Store:
     def append(
         self, batch: protocol.Batch, producer: int, sequence: int, partition: int = 0, shared: int | None = None
     ) -> int:
-        """Appends a batch, by default to its own partition, and returns the base offset.
+        """Appends `batch` to `partition`, or by default to `batch.partition`. Returns the offset of its first record.
 
-        `shared` is the id of its payload if several partitions share it.
+        If the batch's payload is stored once for several partitions, `shared` is the id of that payload.
         """
         partition = partition or batch.partition
         log = self.change(partition)
@@ -482,7 +482,7 @@ class Store:
         return first + offset if found is None else int(found)
 
     def heads(self, partition: int, offset: int) -> Iterator[Head]:
-        """The batches from `offset` on, without their records."""
+        """Yields the metadata of each record batch from `offset` on, without reading its records."""
         first, last = bounds(partition)
         for last_offset, timestamp_max, bytes_total in self.execute(
             "SELECT last_offset, timestamp_max, bytes_total FROM batches WHERE position BETWEEN ? AND ?"

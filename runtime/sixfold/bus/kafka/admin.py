@@ -337,7 +337,7 @@ class TopicAdmin:
         return self._known.get(name)
 
     async def confirm(self, names: Iterable[str]) -> None:
-        """Removes topics from the cache that were deleted, extended or created again since they were read."""
+        """Removes topics from the cache that are gone or have another number of partitions now."""
         now_s = self._clock.monotonic()
         met = {name: self._known[name] for name in names if name in self._known}
         old = [name for name, topic in met.items() if now_s - topic.seen_s >= self._settings.topic_age_s_max]

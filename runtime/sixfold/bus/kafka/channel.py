@@ -1,4 +1,4 @@
-"""`Channel` on Kafka: fast reads and writes with raw protocol requests on own connections."""
+"""Implements `Channel` for Kafka. For speed, it sends raw protocol requests over its own connections to the brokers."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Brokers:
         settings: KafkaSettings,
         lost: Callable[[], None] = lambda: None,
     ) -> None:
-        """`lost` is called when a connection breaks."""
+        """Creates an empty set of connections to Kafka brokers. `lost` is called when a connection breaks."""
         self._admin = admin
         self._settings = settings
         self._lost = lost
@@ -110,7 +110,10 @@ _OUT_OF_RANGE = kafka.OffsetOutOfRangeError.errno
 
 
 class Inbox:
-    """The reading half of a channel on Kafka. It sends Fetch requests directly to the leader of one partition."""
+    """Reads one partition for a `Channel`, the bus's fast low-level connection.
+
+    It sends Kafka's Fetch requests directly to the partition's leader.
+    """
 
     def __init__(
         self,

@@ -281,9 +281,9 @@ class ThreadedConsumer(_Remote):
 
     @property
     def get_row_nowait(self) -> StateNow:
-        """A function that reads a state row in the caller's thread.
+        """The function that reads a table row directly in the caller's thread.
 
-        A switch of threads would cost more than the read.
+        Passing the read to the Kafka client's thread would take longer than the read itself.
         """
         read: StateNow = self._target.get_row_nowait
         return read

@@ -181,7 +181,7 @@ NOT_TAKEN = (
 
 
 def unavailable(bootstrap: str, doing: str, reason: object = "") -> BusUnavailableError:
-    """The error for a missing or late response."""
+    """Creates the error for a request that Kafka did not answer in time. `doing` describes the request."""
     tail = f": {reason}" if str(reason) else ""
     return BusUnavailableError(
         f"Kafka at {bootstrap} did not respond while {doing}{tail}. Check the address and that a broker is "
@@ -438,7 +438,7 @@ class FetchTuner:
     """
 
     def __init__(self, settings: KafkaSettings) -> None:
-        """`settings` has the wait time and the size of a fetch while there are only a few consumers."""
+        """Creates the tuner. `settings` has the wait time and size of a fetch for a process with few consumers."""
         self._settings = settings
         self._fetchers: list[Any] = []
 

@@ -350,7 +350,7 @@ class KafkaConsumer:
 
     @property
     def is_ready(self) -> bool:
-        """Whether this consumer's partitions may be read: they were taken over, and are not being released."""
+        """Whether this consumer may read its partitions: their setup is complete, and no rebalance is revoking them."""
         return self._members.ready.is_set()
 
     async def _fetch(self, wait_s: float) -> bool:
@@ -462,7 +462,7 @@ class KafkaConsumer:
             raise connection.fenced(", ".join(map(str, partitions)), f"no heartbeat for {silent_s:.1f} s")
 
     def _rejoin(self) -> None:
-        """Requests a rebalance, so that the partitions are taken over again."""
+        """Requests a rebalance of the consumer group, so that its partitions are assigned again."""
         if self._names:
             self._client._coordinator.request_rejoin()
 

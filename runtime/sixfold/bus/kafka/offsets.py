@@ -66,7 +66,10 @@ async def positions(client: Any, partitions: Iterable[TopicPartition], start: St
 
 
 async def _led(ask: Ask, client: Any, partitions: Collection[TopicPartition]) -> dict[TopicPartition, int]:
-    """Returns the result of `ask`. Repeats it until each partition has a leader, because aiokafka gives up too soon."""
+    """Calls `ask` to get the offsets of `partitions`, and retries after each timeout.
+
+    aiokafka gives up too soon while a partition has no leader.
+    """
     while True:
         with contextlib.suppress(kafka.KafkaTimeoutError):
             return await ask(client, partitions)

@@ -37,7 +37,7 @@ CHECK_S = 2.0
 
 
 class DeliveryTimeouts:
-    """Fails the wait for a published record if its topic was deleted or its time is up.
+    """Stops waiting for the delivery of a record, with an error, after a timeout or if its topic was deleted.
 
     aiokafka alone would wait forever. A background task checks regularly, but only while a record waits.
     """

@@ -1,7 +1,7 @@
-"""Kafka's Produce and Fetch requests as bytes, and a connection that sends them. For channels.
+"""Encodes Kafka's Produce and Fetch requests by hand and sends them, for the bus's fast `Channel` connections.
 
-aiokafka's generic schemas take a hundred times as long, which would be most of the cost of a small message. The
-versions are the newest ones without tagged fields that brokers from 2.4 to 4 support
+aiokafka's generic encoding takes a hundred times as long, which would be most of the cost of a small message. The
+request versions are the newest ones that have no tagged fields and that Kafka 2.4 to 4 supports
 (https://kafka.apache.org/protocol.html).
 """
 
@@ -167,7 +167,7 @@ class Link(asyncio.Protocol):
     """
 
     def __init__(self, opened: Any, lost: Callable[[], None]) -> None:
-        """`opened` is aiokafka's connection. `lost` is called once when it breaks."""
+        """Takes over aiokafka's open connection `opened`. `lost` is called once if the connection breaks."""
         self._opened = opened
         self._lost = lost
         self._transport: Any = opened._writer.transport

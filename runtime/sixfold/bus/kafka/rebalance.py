@@ -109,7 +109,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
         return self._numbers
 
     def watch(self, client: Any) -> None:
-        """Sets the aiokafka consumer that owns the partitions."""
+        """Sets the aiokafka consumer whose rebalances this object follows."""
         self._client = client
         abort = client._subscription.abort_waiters
 
@@ -143,7 +143,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
             self._client._subscription.seek(partition, 0)  # any position, so that aiokafka does not search for one
 
     def take(self, partitions: Iterable[TopicPartition]) -> None:
-        """Starts the takeover of newly assigned partitions."""
+        """Starts a task that prepares newly assigned partitions for reading."""
         self.owned = frozenset(partitions)
         self.taken_over = False
         self._taking = asyncio.create_task(self._take(sorted(self.owned)))
@@ -178,7 +178,10 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
         self.changed.set()
 
     async def give_up(self, *, lost: bool) -> None:
-        """Releases the partitions. The listener may finish its work first, unless they are already lost."""
+        """Releases this consumer's partitions.
+
+        The rebalance listener may finish its work on them first, unless the partitions are already `lost`.
+        """
         if self._taking is not None:
             if not self.taken_over:
                 self._taking.cancel()
@@ -215,7 +218,10 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
         self._telling = None
 
     async def leave(self) -> None:
-        """Cancels a running takeover or listener call, because the consumer closes. The listener is not told."""
+        """Cancels the running setup of partitions and any running call of the rebalance listener, on closing.
+
+        The listener is not notified.
+        """
         self._leaving = True
         if self._telling is not None:
             self._telling.cancel()

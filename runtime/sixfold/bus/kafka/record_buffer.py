@@ -113,10 +113,11 @@ class RecordBuffer:
         fetch: Callable[[float], Awaitable[bool]],
         seek: Callable[[TopicPartition, int], Awaitable[None]],
     ) -> None:
-        """`is_ready` is false while partitions are released; no records are returned then.
+        """Creates an empty buffer for the fetched records of a consumer.
 
-        `fetch` waits up to the given seconds for the next portions, gives them to `add`, and returns whether there were
-        any. `seek` changes the offset of the next fetch.
+        While `is_ready` returns False (during a release of partitions), the buffer returns no records. `fetch` waits up
+        to the given seconds for more records, passes them to `add`, and returns whether there were any. `seek` changes
+        the offset of the next fetch.
         """
         self._clock = clock
         self._bootstrap = bootstrap

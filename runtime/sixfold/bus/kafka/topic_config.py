@@ -25,9 +25,9 @@ def is_internal(name: str) -> bool:
 
 
 def configs(spec: TopicSpec, settings: KafkaSettings) -> dict[str, str]:
-    """Kafka's settings for `spec`.
+    """Returns Kafka's topic configuration for `spec`.
 
-    Brokers delete and compact only closed segments, so a segment is a fraction of the retained size.
+    Segments are limited to a fraction of the retained size, because brokers delete and compact only closed segments.
     """
     entries = {
         "cleanup.policy": spec.cleanup.value,

@@ -53,7 +53,8 @@ def note_of(metadata: str) -> str:
 def plain(note: str) -> str:
     """Returns the offset metadata that stores the text `note` in a commit without a transaction.
 
-    A text that begins like the mark of a transaction gets a leading space, so that it is not mistaken for one.
+    Transactional commits mark their metadata with a prefix. If `note` happens to begin with that prefix, a space is put
+    before it.
     """
     return f" {note}" if is_atomic(note) else note
 
@@ -74,7 +75,7 @@ class Transactions:
         self._locks: dict[int, asyncio.Lock] = {}
 
     def is_open(self, partition: TopicPartition) -> bool:
-        """Whether this member has fenced the partition's previous owner."""
+        """Whether transactions are set up for `partition`. If so, its previous owner can no longer commit."""
         return partition in self._producers
 
     async def open(self, partitions: Sequence[TopicPartition]) -> None:
@@ -148,7 +149,7 @@ class Transactions:
 
     @contextlib.asynccontextmanager
     async def _producer_of(self, partitions: Sequence[TopicPartition]) -> AsyncIterator[Any]:
-        """Yields the producer of the first partition, for one transaction."""
+        """Locks `partitions` for one transaction, and yields the Kafka producer that belongs to the lowest of them."""
         first = min(partitions)
         async with contextlib.AsyncExitStack() as held:
             # Sort by number: inputs with the same number share their tables' partitions, in which the marker follows
@@ -238,7 +239,10 @@ class Shared(NamedTuple):
 
 
 class CommitCoordinator:
-    """Executes the commits of one consumer in `group`. `client` is its aiokafka consumer."""
+    """Executes the commits of one Kafka consumer in the consumer group `group`.
+
+    The argument `client` of the methods is the consumer's aiokafka client.
+    """
 
     def __init__(
         self,
@@ -278,9 +282,9 @@ class CommitCoordinator:
     ) -> dict[TopicPartition, int]:
         """Restores the tables of newly assigned partitions, and returns the offsets at which to start reading.
 
-        Partitions without an earlier commit are omitted. Committed offsets are void for topics in `renewed`, which were
-        deleted and created again. With `fence`, the previous owners are fenced first: all of them if the group has
-        tables, otherwise those that committed in transactions.
+        The result omits partitions without an earlier commit. Committed offsets are ignored for the topics in
+        `renewed`, which were deleted and created again. With `fence`, the partitions' previous owners are fenced first.
+        If the group has no tables, only the owners that committed in transactions are fenced.
         """
         self._takeovers += 1
         self.tables.forget()
@@ -304,11 +308,10 @@ class CommitCoordinator:
     async def _probe(
         self, partitions: Collection[TopicPartition], logs: Collection[TopicPartition]
     ) -> dict[TopicPartition, int]:
-        """Finds out how far a restore must read each changelog partition in `logs` that has several replicas.
+        """Returns, for each replicated changelog partition in `logs`, an offset that a restore must read past.
 
-        Returns offsets that the restore must read past. The end that a broker reports is not reliable: after a network
-        failure, a former leader reports an old end for some seconds. A restore up to there would lose the rows that
-        other members have written meanwhile.
+        The end offset that a broker reports is not reliable: after a network failure, a former leader reports an old
+        end for some seconds. A restore up to there would lose the rows that other group members have written meanwhile.
         """
         if not logs:
             return {}
@@ -391,8 +394,8 @@ class CommitCoordinator:
     def _check_current(self, partitions: Collection[TopicPartition], takeover: int | None = None) -> None:
         """Raises FencedError if this member may no longer commit for `partitions`.
 
-        That is the case if they were revoked, or another member changed their state. It is also the case if they were
-        assigned again since `takeover`, an earlier value of the counter of assignments.
+        That is the case if they were revoked, or another member changed their state. It is also the case if partitions
+        were assigned again in the meantime: `takeover` is the number of assignments that the caller saw earlier.
         """
         self._check_owned(partitions)
         if partitions and takeover not in (None, self._takeovers):
@@ -490,9 +493,10 @@ class CommitCoordinator:
 def _writers(
     shares: Sequence[changelog.Share], offsets: Mapping[TopicPartition, int]
 ) -> dict[TopicPartition, list[changelog.Share]]:
-    """Groups the table rows in `shares` by the input partition whose transactional producer will write them.
+    """Groups the table rows in `shares` by the input partition whose transactional producer must write them.
 
-    This is the first partition in `offsets`, in sorted order, that has the same number as the changelog partition.
+    The rows of changelog partition N go to an input partition with the number N. If `offsets` has several of these, the
+    first in sorted order is used.
     """
     first: dict[int, TopicPartition] = {}
     for partition in sorted(offsets):

@@ -260,7 +260,7 @@ def _query_value(shape: Shape, branch: _Branch) -> Any:
 
 
 def text(shape: Shape, given: str, *, code: str = "MalformedInput") -> Any:
-    """Converts text to the type of its shape. Raises AwsError with `code`."""
+    """Converts the text `given` to the type that `shape` declares in the API model. Raises AwsError with `code`."""
     try:
         if shape.type_name == "boolean":
             return {"true": True, "false": False}[given]

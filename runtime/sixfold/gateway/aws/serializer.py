@@ -81,7 +81,7 @@ def rest_fault(fault: AwsError, model: ServiceModel, status: int) -> bytes:
 
 
 def query(operation: OperationModel, result: Mapping[str, Any], request_id: str) -> bytes:
-    """Encodes a response of the query protocol."""
+    """Encodes an operation's result as an XML response of AWS's query protocol."""
     name, shape = operation.name, operation.output_shape
     inner = ""
     if shape is not None:
@@ -117,7 +117,7 @@ def _xml_structure(shape: StructureShape, value: Mapping[str, Any]) -> str:
 
 
 def _xml_member(shape: Shape, name: str, value: Any) -> Iterator[str]:
-    """Encodes a member as XML elements. A flattened list has one for each entry."""
+    """Encodes one field of an AWS structure as XML. A flattened list becomes one element for each entry."""
     if isinstance(shape, ListShape) and shape.serialization.get("flattened"):
         told = str(shape.member.serialization.get("name", name))
         for each in value:

@@ -57,7 +57,7 @@ def status_of(fault: AwsError, model: ServiceModel | None) -> int:
 
 
 class _ModelFiles(JSONFileLoader):  # type: ignore[misc]  # botocore has no types
-    """Reads models without their documentation, which takes 40 % of their memory."""
+    """Loads botocore's models of AWS APIs without their documentation, which would take 40 % of their memory."""
 
     def _load_file(self, full_path: str, open_method: Callable[..., Any]) -> Any:
         if not Path(full_path).is_file():
@@ -100,13 +100,13 @@ class Address(NamedTuple):
 
 
 def address_of(model: ServiceModel) -> Address:
-    """The address by which requests name the service of `model`."""
+    """Returns the protocol and the target prefix or API version that identify an AWS service in requests."""
     protocol = str(model.metadata["protocol"])
     return Address(protocol, str(model.metadata["targetPrefix" if protocol == "json" else "apiVersion"]))
 
 
 class Services:
-    """Finds the services of a gateway, and their operations, by the address in a request."""
+    """Finds the AWS service and the operation that a request to the gateway names."""
 
     def __init__(self, names: Iterable[str], addresses: Mapping[Address, str] | None = None) -> None:
         """Loads botocore's models of the services `names` now. Those in `addresses` are loaded at first use."""

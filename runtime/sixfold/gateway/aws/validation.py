@@ -182,7 +182,7 @@ def _shown(shape: Shape, value: Any) -> str:
 
 
 def _told(name: str) -> str:
-    """A member's name in AWS's messages: `NumberOfBytes` is `numberOfBytes`."""
+    """Spells a parameter's name as AWS's error messages do: `NumberOfBytes` becomes `numberOfBytes`."""
     return name[:1].lower() + name[1:]
 
 

@@ -23,7 +23,7 @@ _COLOURS = {"success": "green", "pending": "yellow"}
 
 
 class State(enum.StrEnum):
-    """The result of a check."""
+    """The state of a commit status: the result that a check, such as a build, posts for a commit."""
 
     PENDING = "pending"
     SUCCESS = "success"

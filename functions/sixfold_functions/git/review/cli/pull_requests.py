@@ -77,7 +77,7 @@ async def _listed(at: Remote, state: State) -> AsyncGenerator[Json, None]:
 
 
 async def _find(at: Remote, number: int | None) -> Json:
-    """Returns the pull request with a number, or the newest open one of the current branch."""
+    """Returns pull request `number`. Without a number, returns the newest open one of the checked-out branch."""
     if number is not None:
         pull = _flat(await at.api("GetPullRequest", pullRequestId=str(number)))
         if at.repository not in ("", pull["repositoryName"]):

@@ -42,7 +42,7 @@ _RECORD_OVERHEAD_BYTES = 100
 
 @dataclasses.dataclass
 class _Read:
-    """The records of one partition in a page: the offsets from `first` up to `next`."""
+    """The records that one part of an export has read from one partition: the offsets from `first` to before `next`."""
 
     first: int
     next: int
@@ -96,7 +96,7 @@ class KafkaExporter:
                 return page
 
     async def _list_topics(self) -> bool:
-        """Returns whether topics were created, extended or deleted since the last call."""
+        """Reloads the list of topics. Returns whether a topic was created, extended or deleted since the last call."""
         request = admin.TopicVersionsRequest(None)
         try:
             answer = await self._shared.admin.call("listing topics", lambda client: client._send_request(request))
@@ -304,6 +304,6 @@ def _checked(records: Any, place: TopicPartition, bootstrap: str) -> Iterator[An
 def _writer(log: TopicPartition) -> tuple[str, int]:
     """Returns the consumer group and the partition number that the changelog partition `log` belongs to.
 
-    Changelogs with the same result are written by one transaction at a time.
+    Only one transaction at a time writes to the changelog partitions that have the same group and number.
     """
     return log.topic.removesuffix(topic_config.CHANGELOG_SUFFIX).rpartition(".")[0], log.partition

@@ -58,7 +58,10 @@ class _Partition:
 
 
 class KafkaImporter:
-    """Implements `changes.Importer`. Collects the pages in a file, because later ones may delete topics and records."""
+    """Restores an exported bus into a Kafka cluster (implements `changes.Importer`).
+
+    It first collects all parts of the export in a file, because a later part may delete topics and records.
+    """
 
     def __init__(self, open_bus: Callable[[], KafkaBus], journal: Path) -> None:
         """Prepares an import into the cluster that `open_bus` connects to.

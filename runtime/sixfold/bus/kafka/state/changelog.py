@@ -82,8 +82,8 @@ def source(partition: TopicPartition, topic_id: bytes) -> TopicPartition:
 def shares(group: str, state: State, offsets: Mapping[TopicPartition, int]) -> list[Share]:
     """Splits the state rows of a commit by table and partition. Returns one `Share` for each changelog partition.
 
-    `offsets` has the offsets of the input partitions, whose topics are named as the function `source` names them.
-    Raises UsageError for an invalid table name.
+    `offsets` has the offsets of the input partitions. Its topic names must include the topic id (see `source`). Raises
+    UsageError for an invalid table name.
     """
     headers: dict[int, list[Header]] = {}
     for partition, offset in offsets.items():
@@ -102,7 +102,7 @@ def shares(group: str, state: State, offsets: Mapping[TopicPartition, int]) -> l
 def reflected(headers: Iterable[Header]) -> dict[str, int]:
     """Reads from a changelog record's headers how far the input was processed when the record was written.
 
-    Returns the next offset to read by input topic. The topics are named as by the function `source`.
+    Returns the next offset to read for each input topic. The topic names end with `#` and a part of the topic id.
     """
     found = {}
     for name, value in headers:

@@ -30,7 +30,7 @@ Logs = Mapping[TopicPartition, str]
 
 
 class RestoreRange(NamedTuple):
-    """The part of a changelog that a replica has not read, at a given moment."""
+    """The offsets of a changelog partition that must still be read to bring a table's local replica up to date."""
 
     topic_id: bytes | None
     begin: int
@@ -113,10 +113,10 @@ class Restorer:
     async def spans(
         self, logs: Collection[TopicPartition], written: Mapping[TopicPartition, int]
     ) -> dict[TopicPartition, RestoreRange]:
-        """Returns the ranges of the changelogs that the replicas have not read yet.
+        """Returns, for each changelog partition in `logs`, the offsets that its local replica has not read yet.
 
-        Empties replicas that must be rebuilt. `written` has offsets that are known to exist; this waits until
-        the brokers report ends above them.
+        Empties replicas that must be rebuilt. `written` has offsets that are known to exist. The call waits until the
+        brokers report end offsets above them.
         """
         if not logs:
             return {}
@@ -227,7 +227,10 @@ class Standby:
         return None if self._left is None else sum(self._left.values())
 
     def follow(self, owned: Collection[int]) -> None:
-        """Starts to update the replicas of all partition numbers except `owned`. Must be stopped with `stop`."""
+        """Starts a task that keeps local copies of table partitions up to date, except for the partitions in `owned`.
+
+        Call `stop` to end the task.
+        """
         self._following = asyncio.create_task(self._follow(frozenset(owned)), name=f"{self._group} standby")
 
     async def stop(self) -> None:

@@ -47,9 +47,10 @@ class Rows:
         self._copy_bytes = copy_bytes
 
     def get(self, cursor: Any, copy: bytes, key: bytes) -> bytes | None:
-        """Returns the value of `key` in the replica with the key prefix `copy`; None if the key does not exist.
+        """Returns the value of `key` in the local replica of a table; None if the key does not exist.
 
-        The caller keeps `cursor` open, because consecutive reads often have neighbouring keys.
+        `copy` is the prefix of all keys of that replica. The caller keeps `cursor` open, because consecutive reads
+        often have neighbouring keys.
         """
         if len(key) < BEGINNING:
             found: bytes | None = cursor.get(copy + key)
@@ -203,8 +204,8 @@ class LmdbFile:
 def take(path: Path, number_bytes: int, bytes_max: int) -> LmdbFile | None:
     """Locks and opens the LMDB file at `path`. Returns None if another group member has locked it.
 
-    The file is emptied if it is from before the last reboot. The key of each row starts with the number of its replica,
-    which has `number_bytes`. Raises OSError, and lmdb.Error if the disk rejects a write.
+    The file is emptied if it is from before the last reboot. It holds local replicas of tables: each row's key starts
+    with the replica's number, `number_bytes` long. Raises OSError, and lmdb.Error if the disk rejects a write.
     """
     written_by = f"{_FORMAT} {_BOOT.read_text().strip() if _BOOT.exists() else uuid.uuid4()}".encode()
     lock, boot = FileLock(path.with_suffix(".lock")), path.with_suffix(".boot")
@@ -245,7 +246,7 @@ _LAST = b"\0"
 
 
 class Copy(NamedTuple):
-    """How far the local replica of one changelog partition is up to date."""
+    """The position up to which a local copy of a table partition has applied its changelog topic."""
 
     topic_id: bytes | None
     next_offset: int
@@ -480,7 +481,7 @@ class StateStore:
 
     @functools.cached_property
     def file(self) -> LmdbFile:
-        """The member's file, opened at first use."""
+        """The LMDB file in which this consumer keeps its local copies of tables. It is opened at first use."""
         try:
             self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             number = 0

@@ -57,7 +57,7 @@ class Tables:
         self._reflected: dict[TopicPartition, int] = {}
 
     def close(self) -> None:
-        """Closes the file with the replicas."""
+        """Closes the file that holds the local replicas of the state tables."""
         self._copies.close()
 
     def part(self, table: str, partition: int) -> store.Part | None:
@@ -94,7 +94,7 @@ class Tables:
         return (table, log.partition) in self._held
 
     def holds(self, shares: Iterable[changelog.Share]) -> bool:
-        """Whether every changelog partition that `shares` write to was restored into its local replica."""
+        """Whether the local replicas are restored for all changelog partitions that the writes `shares` go to."""
         return all(self.has(share.table, share.log) for share in shares)
 
     def stored(
@@ -167,7 +167,10 @@ class Tables:
         return {log: table for log, table in (await self.restorer.changelogs()).items() if log.partition in numbers}
 
     def forget(self) -> None:
-        """Resets the state in memory after the partitions were released. The replicas stay on disk."""
+        """Resets the tables' state in memory after this consumer has released its partitions.
+
+        The local replicas of the tables stay on disk.
+        """
         self._held.clear()
         self._losses = self._copies.losses
         self._reflected.clear()
