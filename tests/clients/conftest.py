@@ -17,8 +17,8 @@ from anyio.from_thread import BlockingPortal, start_blocking_portal
 from bench.runtime import environments
 from tests import conftest
 from tests.clients import peers
-from tests.functions.kms import boto
-from tests.functions.kms.system import System, running_system
+from tests.functions.kms import boto_client
+from tests.functions.kms.local_system import System, running_system
 from tests.support import buses
 
 from sixfold_functions.iam.client import role_arn
@@ -77,7 +77,7 @@ def cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cloud]:
 
 
 async def key_of(system: System) -> str:
-    kms = await boto.operator(system, REGION)
+    kms = await boto_client.operator(system, REGION)
     return str((await kms("create_key"))["KeyMetadata"]["Arn"])
 
 

@@ -18,8 +18,8 @@ import httpx
 import pytest
 from tests.clients import peers
 from tests.clients.conftest import PROGRAMS, REGION, Cloud, Said, key_of, outcomes_of
-from tests.functions.identity import people
-from tests.functions.kms import boto
+from tests.functions.iam import principals
+from tests.functions.kms import boto_client
 from tests.support import brokers, waiting
 
 from sixfold_functions.iam.client import role_arn
@@ -126,7 +126,7 @@ def test_cosign_signs_by_a_key_that_it_makes(cloud: Cloud, guards: Path, say: Sa
 async def test_vault_unseals_with_an_enabled_key(cloud: Cloud, guards: Path, key: str, tmp_path: Path) -> None:
     """At each start, with nobody there; by a key that was disabled it does not."""
     use = {"Effect": "Allow", "Action": ["kms:Encrypt", "kms:Decrypt", "kms:DescribeKey"], "Resource": key}
-    made = await people.user(cloud.system, "vault", use)
+    made = await principals.user(cloud.system, "vault", use)
     environment = {name: value for name, value in cloud.environment.items() if name not in WEB_IDENTITY}
     environment |= {"AWS_ACCESS_KEY_ID": made["AccessKeyId"], "AWS_SECRET_ACCESS_KEY": made["SecretAccessKey"]}
     port, log = brokers.free_port(), tmp_path / "log"
@@ -165,7 +165,7 @@ async def test_vault_unseals_with_an_enabled_key(cloud: Cloud, guards: Path, key
             await waiting.eventually(opens, "Vault is open")
         with vault():
             await waiting.eventually(opens, "Vault opens itself")
-        await (await boto.operator(cloud.system, REGION))("disable_key", KeyId=key)
+        await (await boto_client.operator(cloud.system, REGION))("disable_key", KeyId=key)
         with vault():
             await waiting.eventually(lambda: "DisabledException" in log.read_text(), "Vault is refused")
             assert await sealed() is not False

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import httpx
-from tests.functions.kms.system import System
+from tests.functions.kms.local_system import System
 
 from sixfold.dashboard import tokens
 from sixfold.files import credentials

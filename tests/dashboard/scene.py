@@ -10,7 +10,7 @@ from typing import Any
 from unittest import mock
 
 from tests.dashboard import shop
-from tests.functions.git.client import Git
+from tests.functions.git.git_client import Git
 from tests.runtime.cli.commands import Sixfold
 from tests.support.checkout import Checkout
 from tests.support.tree import Tree

@@ -17,7 +17,7 @@ import pytest
 import pytest_asyncio
 from tests.dashboard import shop
 from tests.dashboard.pages import look, offered, secret_of, send, token_of
-from tests.functions.kms.system import System, running_system
+from tests.functions.kms.local_system import System, running_system
 from tests.runtime.cli.commands import Sixfold
 from tests.support import buses
 from tests.support.waiting import eventually

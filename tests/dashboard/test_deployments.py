@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.dashboard.pages import look, offered, send, token_of
-from tests.functions.kms.system import running_system
+from tests.functions.kms.local_system import running_system
 from tests.support import buses
 
 from sixfold.publisher import Publisher

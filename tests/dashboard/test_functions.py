@@ -8,7 +8,7 @@ import datetime
 import pytest
 from tests.dashboard import shop
 from tests.dashboard.pages import look, offered, send, token_of
-from tests.functions.kms.system import running_system, working
+from tests.functions.kms.local_system import running_system, working
 from tests.support import buses, naming
 from tests.support.records import make
 from tests.support.waiting import eventually

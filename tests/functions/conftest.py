@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Iterator
 import httpx
 import pytest
 import pytest_asyncio
-from tests.functions.kms.system import System, running_system
+from tests.functions.kms.local_system import System, running_system
 from tests.support import buses
 
 from sixfold.files import system_file

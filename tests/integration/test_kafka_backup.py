@@ -13,7 +13,7 @@ from aiokafka import AIOKafkaProducer
 from aiokafka import TopicPartition as KafkaPartition
 from aiokafka.admin import RecordsToDelete
 from tests.functions.backup.test_backup import REGISTRY, System, records, set_up
-from tests.functions.kms.system import ShiftedClock
+from tests.functions.kms.local_system import ShiftedClock
 from tests.support import brokers, buses, naming
 from tests.support.waiting import eventually
 

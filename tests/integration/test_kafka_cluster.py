@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import pytest
 from aiokafka.conn import AIOKafkaConnection
-from tests.functions.volume.inside import InsideVolume
+from tests.functions.volume.in_process_cluster import InsideVolume
 from tests.support import brokers, buses, naming, waiting
 from tests.support.records import make, numbered
 

@@ -22,7 +22,7 @@ from aiokafka.admin import NewTopic
 from structlog.testing import capture_logs
 from tests.integration.conftest import working
 from tests.runtime.cli.commands import Sixfold
-from tests.runtime.registry.answering import Answer, answering
+from tests.runtime.schema_registry.stub_server import Answer, answering
 from tests.support import authorities, brokers, naming, secured, waiting
 from tests.support.records import contents, make, numbered
 from tests.support.tree import Tree

@@ -14,7 +14,7 @@ import jsonschema
 import pytest
 from referencing import Registry, Resource
 from tests.conftest import missing
-from tests.house.test_lock import IMAGE, versions
+from tests.project.test_lock import IMAGE, versions
 from tests.support import npm, releases
 from tests.support.releases import ROOT, run
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from tests.runtime.making import Bill, Order, Payment, orders, record_of
+from tests.runtime.sample_events import Bill, Order, Payment, orders, record_of
 from tests.support.pages import ROOT, Page
 from tests.support.waiting import deliver, eventually
 

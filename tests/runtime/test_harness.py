@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, cast
 
 import pytest
-from tests.runtime.making import Bill, Order, noting
+from tests.runtime.sample_events import Bill, Order, noting
 from tests.support.waiting import becomes, deliver
 from tests.support.wrapped import WrappedBus
 

@@ -20,7 +20,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import SpanKind, StatusCode
 from structlog.testing import capture_logs
-from tests.runtime.making import Bill, Order, orders
+from tests.runtime.sample_events import Bill, Order, orders
 
 from sixfold import Batch, BatchContext, Context, PermanentError, Publisher, function
 from sixfold.function import AnyFunction

@@ -2,7 +2,7 @@
 
 This docstring specifies it.
 
-There are two back ends: `embedded` (SQLite, one machine) and `kafka` (aiokafka). One contract suite, `tests/contracts`,
+There are two back ends: `embedded` (SQLite, one machine) and `kafka` (aiokafka). One contract suite, `tests/runtime/bus/contract`,
 runs the same cases on both.
 
 Order. Offsets ascend within a partition, and a reader gets the records in this order. Gaps result from compaction,

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 from examples.demo.system import Shell, StepError
-from tests.functions.kms.system import ShiftedClock
+from tests.functions.kms.local_system import ShiftedClock
 from tests.support.waiting import eventually
 
 from sixfold import clock as clocks

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 from tests.functions.backup.test_backup import System, running, set_up
-from tests.functions.kms.system import ShiftedClock
-from tests.functions.volume import inside
-from tests.functions.volume.backup import making
+from tests.functions.kms.local_system import ShiftedClock
+from tests.functions.volume import in_process_cluster
+from tests.functions.volume.backup import sample_backups
 from tests.support.waiting import eventually
 
 from sixfold import capability, errors, publisher
@@ -36,7 +36,7 @@ async def system(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
 
 def current(data_dir: Path) -> archive.Archive:
     """The volume's backup, where its services would look for it."""
-    return making.opened(object_store.open_store(client.backup_urls(data_dir)[-1]), volume=NAME)
+    return sample_backups.opened(object_store.open_store(client.backup_urls(data_dir)[-1]), volume=NAME)
 
 
 def states(data_dir: Path) -> list[bytes]:
@@ -47,7 +47,7 @@ def states(data_dir: Path) -> list[bytes]:
 async def append(system: System, first_lsn: int, count: int = 1) -> None:
     """Backs up batches of two records, as the services of a volume that stops afterwards."""
     now_ms = clocks.now_ms(system.clock)
-    current(system.data_dir).add(making.batches(count, first_lsn=first_lsn, every_ms=0, began_ms=now_ms))
+    current(system.data_dir).add(sample_backups.batches(count, first_lsn=first_lsn, every_ms=0, began_ms=now_ms))
     topic = placement.topics(NAME).durable
     event = VolumeDurableAdvanced(volume=NAME, epoch=1, durable_lsn=first_lsn + 2 * count - 1, append_offset=0)
     await system.bus.create_topics([TopicSpec(name=topic, partitions=1)])
@@ -59,7 +59,7 @@ async def pruned(system: System) -> None:
     await append(system, 1)
     await append(system, 3)
     kept = current(system.data_dir)
-    making.snapshot_at(kept, 4)
+    sample_backups.snapshot_at(kept, 4)
     kept.begin_after(2, 0)
     kept.delete(min(kept.stored))
 
@@ -79,7 +79,7 @@ async def test_snapshots_move_to_the_store_come_back_with_the_system_and_move_ho
     assert system.backup.status.warnings == verified.warnings == volumes.unencrypted([NAME])
     shutil.rmtree(system.data_dir / "backups")
     target = await system.restored()
-    async with inside.opened(target, name=NAME) as volume:
+    async with in_process_cluster.opened(target, name=NAME) as volume:
         await volume.start(*placement.COPIES)
         assert await volume.read(first_lsn=3) == [b"record 3", b"record 4"]
     assert states(target) == [b"state at 4"]
@@ -102,8 +102,8 @@ async def test_a_move_that_fails_at_any_write_is_finished_later(
 
     def replace(store: Any, name: str, data: bytes, real: Any = object_store.FolderStore.replace) -> None:
         if name.endswith("_backup-urls"):
-            home.add(making.batches(1, first_lsn=5, every_ms=0, began_ms=clocks.now_ms(system.clock)))
-            making.snapshot_at(home, 6)
+            home.add(sample_backups.batches(1, first_lsn=5, every_ms=0, began_ms=clocks.now_ms(system.clock)))
+            sample_backups.snapshot_at(home, 6)
         elif not name.endswith("_backup-move") and store.url != home.url:
             writes[0] += 1
             if writes[0] % 2 == 0:
@@ -128,7 +128,7 @@ async def test_a_snapshot_that_is_stored_during_a_move_arrives(tmp_path: Path) -
         client.back_up_volumes(tmp_path, str(tmp_path / "store"))
         yield b"state"
 
-    async with inside.opened(tmp_path, name=NAME) as volume:
+    async with in_process_cluster.opened(tmp_path, name=NAME) as volume:
         await volume.start(*placement.COPIES)
         await volume.append_each([b"1"])
         await client.Snapshots(volume.process("owner"), NAME).save(1, chunks())

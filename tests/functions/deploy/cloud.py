@@ -19,7 +19,7 @@ import pytest
 from anyio.from_thread import BlockingPortal, start_blocking_portal
 from botocore.exceptions import ClientError
 from tests.clients.cases import REGION, Account
-from tests.functions.deploy.system import System, hooks, running_system
+from tests.functions.deploy.local_system import System, hooks, running_system
 from tests.support.waiting import eventually
 
 from sixfold.files import credentials

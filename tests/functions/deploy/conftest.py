@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 import pytest_asyncio
-from tests.functions.deploy.system import System, running_system
+from tests.functions.deploy.local_system import System, running_system
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

@@ -21,7 +21,7 @@ import msgspec
 import pytest
 import pytest_asyncio
 from tests.conftest import missing
-from tests.functions.deploy.system import System, hooks
+from tests.functions.deploy.local_system import System, hooks
 from tests.support.leftovers import lives
 from tests.support.patience import PATIENCE
 from tests.support.waiting import CLOCK, eventually

@@ -18,7 +18,7 @@ from botocore import xform_name
 from botocore.exceptions import ClientError
 from tests.clients import aws_cli
 from tests.functions.deploy.cloud import SAMPLE, Cloud, Json, refusal, running_cloud, serving, unique
-from tests.functions.deploy.system import hooks
+from tests.functions.deploy.local_system import hooks
 from tests.support.pages import ROOT, Page
 from tests.support.waiting import passed
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from tests.clients import cases
 from tests.functions.deploy.cloud import Cloud, Json, running_cloud, unique
-from tests.functions.deploy.system import hooks
+from tests.functions.deploy.local_system import hooks
 
 from sixfold_functions.deploy import model
 

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 import pytest
 import pytest_asyncio
-from tests.functions.deploy.system import System
+from tests.functions.deploy.local_system import System
 from tests.support.waiting import eventually
 
 from sixfold.errors import UsageError

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 import httpx
-from tests.functions.deploy.system import web_service
+from tests.functions.deploy.local_system import web_service
 
 
 def run(folder: Path, command: list[str], **environment: str) -> subprocess.CompletedProcess[str]:

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
-from tests.functions.deploy.system import System, hooks, running_system
+from tests.functions.deploy.local_system import System, hooks, running_system
 from tests.functions.deploy.test_agent import pid_in, timed
 from tests.support import leftovers, users
 from tests.support.waiting import eventually

@@ -14,9 +14,9 @@ from typing import Any, TypeVar
 from anyio.from_thread import BlockingPortal, start_blocking_portal
 from tests.clients.cases import REGION, Account
 from tests.functions.deploy.cloud import Json, policy, refusal, unique
-from tests.functions.deploy.system import Door, System
-from tests.functions.git.client import Git
-from tests.functions.kms.system import quick
+from tests.functions.deploy.local_system import Door, System
+from tests.functions.git.git_client import Git
+from tests.functions.kms.local_system import quick
 from tests.support.waiting import eventually
 
 from sixfold.bus import open_bus

@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from tests.functions.git import serving
-from tests.functions.git.client import Git
+from tests.functions.git import local_server
+from tests.functions.git.git_client import Git
 
 from sixfold.bus import open_bus
 from sixfold.bus.base import Bus
@@ -24,7 +24,7 @@ def data_dir(tmp_path: Path) -> Path:
 @pytest.fixture
 async def bus(data_dir: Path) -> AsyncIterator[Bus]:
     async with open_bus(data_dir=data_dir) as opened:
-        await opened.create_topics([serving.TOPIC])
+        await opened.create_topics([local_server.TOPIC])
         yield opened
 
 
@@ -53,5 +53,5 @@ async def folder(git: Git, url: str, web: Path) -> Path:
 
 @pytest.fixture
 async def url(data_dir: Path, bus: Bus) -> AsyncIterator[str]:
-    async with serving.serving(data_dir, bus) as found:
+    async with local_server.serving(data_dir, bus) as found:
         yield f"{found}/git"

@@ -16,9 +16,9 @@ import botocore.auth
 import botocore.awsrequest
 import botocore.credentials
 import pytest
-from tests.functions.git.client import Git, GitFailedError
-from tests.functions.identity import people
-from tests.functions.kms.system import System, running_system
+from tests.functions.git.git_client import Git, GitFailedError
+from tests.functions.iam import principals
+from tests.functions.kms.local_system import System, running_system
 from tests.support import buses
 
 from sixfold_events.types.git import GitPushed
@@ -51,7 +51,7 @@ def git_of(system: System, home: Path, key: Mapping[str, Any]) -> Git:
 
 async def test_a_user_pulls_and_pushes_what_policies_allow(system: System, tmp_path: Path) -> None:
     url = f"{system.url}/git/web"
-    ann = git_of(system, tmp_path / "ann", await people.user(system, "ann", allow("GitPull", "GitPush")))
+    ann = git_of(system, tmp_path / "ann", await principals.user(system, "ann", allow("GitPull", "GitPush")))
     folder = await ann.working_copy("work", url)
     await ann("push", "--quiet", "origin", "main", "main:topic", cwd=folder)
     assert {event.pusher for event in await system.events(GitPushed)} == {"user:ann"}
@@ -61,13 +61,13 @@ async def test_a_user_pulls_and_pushes_what_policies_allow(system: System, tmp_p
     with pytest.raises(GitFailedError, match="non-fast-forward"):
         await ann("push", "--force", "origin", "main", cwd=folder)
 
-    ben = git_of(system, tmp_path / "ben", await people.user(system, "ben", allow("GitPull")))
+    ben = git_of(system, tmp_path / "ben", await principals.user(system, "ben", allow("GitPull")))
     await ben("clone", "--quiet", url, "copy")
     with pytest.raises(GitFailedError, match="403"):
         await ben("push", "origin", "main:other", cwd=ben.home / "copy")
 
     eve = git_of(
-        system, tmp_path / "eve", await people.user(system, "eve", allow("GitPull", "GitPush", Condition=MAIN))
+        system, tmp_path / "eve", await principals.user(system, "eve", allow("GitPull", "GitPush", Condition=MAIN))
     )
     with pytest.raises(GitFailedError, match="403"):
         await eve("clone", url, "copy")  # its condition is about refs, which a clone does not name
@@ -81,7 +81,7 @@ async def test_a_user_pulls_and_pushes_what_policies_allow(system: System, tmp_p
 
 
 async def test_git_login_sets_git_up_for_a_gateway(system: System, tmp_path: Path) -> None:
-    key = await people.user(system, "ann", allow("GitPull", "GitPush"))
+    key = await principals.user(system, "ann", allow("GitPull", "GitPush"))
     environment = {
         "PATH": os.environ["PATH"],
         "HOME": str(tmp_path),
@@ -98,7 +98,7 @@ async def test_git_login_sets_git_up_for_a_gateway(system: System, tmp_path: Pat
 
 
 async def test_a_password_is_good_for_its_repository_and_a_quarter_of_an_hour(system: System, tmp_path: Path) -> None:
-    key = await people.user(system, "ann", {**allow("GitPull"), "Resource": "*"})
+    key = await principals.user(system, "ann", {**allow("GitPull"), "Resource": "*"})
     await GitRepositories(system.data_dir).create("other")
     signed = credential_helper.password(
         key["SecretAccessKey"], host="127.0.0.1", path="/git/web", at_s=system.clock.now(), region="eu-west-1"
@@ -115,7 +115,7 @@ async def test_a_password_is_good_for_its_repository_and_a_quarter_of_an_hour(sy
 
 
 async def test_git_pushes_with_an_access_key_that_awss_own_helper_signs_with(system: System, tmp_path: Path) -> None:
-    key = await people.user(system, "ann", allow("GitPull", "GitPush"))
+    key = await principals.user(system, "ann", allow("GitPull", "GitPush"))
     host = system.url.removeprefix("http://")
     request = botocore.awsrequest.AWSRequest("GIT", f"{system.url}/v1/repos/web")
     request.context["timestamp"] = time.strftime("%Y%m%dT%H%M%S", time.gmtime(system.clock.now()))

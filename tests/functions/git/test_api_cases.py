@@ -14,8 +14,8 @@ import pytest
 from botocore import xform_name
 from botocore.exceptions import ClientError
 from tests.clients import cases
-from tests.functions.git.client import GitFailedError
 from tests.functions.git.cloud import Cloud, Json, policy, refusal, running_cloud, unique
+from tests.functions.git.git_client import GitFailedError
 
 from sixfold_events.types.git import NO_COMMIT, GitPushed
 

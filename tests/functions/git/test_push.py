@@ -8,8 +8,8 @@ import re
 from pathlib import Path
 
 import pytest
-from tests.functions.git import serving
-from tests.functions.git.client import Git, GitFailedError
+from tests.functions.git import local_server
+from tests.functions.git.git_client import Git, GitFailedError
 
 from sixfold.bus.base import Bus
 from sixfold_events.types.git import NO_COMMIT
@@ -18,7 +18,7 @@ from sixfold_functions.git.client import GitRepositories
 
 
 async def moves(bus: Bus) -> list[tuple[str, str, str]]:
-    return [(event.ref, event.old, event.new) for _, event in await serving.pushed(bus)]
+    return [(event.ref, event.old, event.new) for _, event in await local_server.pushed(bus)]
 
 
 async def test_a_clone_gives_back_what_was_pushed(
@@ -34,7 +34,7 @@ async def test_a_clone_gives_back_what_was_pushed(
     assert repositories.file("web", head, "src/app.py") == b"print('hello')\n"
     assert repositories.log("web")[0].commit == head
     await git("push", "origin", "main", cwd=folder)  # changes nothing, so it is no event
-    ((_, event),) = await serving.pushed(bus)
+    ((_, event),) = await local_server.pushed(bus)
     assert (event.repository, event.ref, event.old, event.new) == ("web", "refs/heads/main", NO_COMMIT, head)
     assert event.pusher == "operator:bootstrap"
 
@@ -68,7 +68,7 @@ async def test_each_ref_of_a_push_is_an_event(git: Git, folder: Path, bus: Bus) 
     assert sorted((await moves(bus))[251:]) == [("refs/heads/b7", head, NO_COMMIT), ("refs/tags/v1", head, NO_COMMIT)]
     await git("push", "--quiet", "origin", "HEAD:refs/heads/b7", cwd=folder)
     assert (await moves(bus))[253:] == [("refs/heads/b7", NO_COMMIT, head)]
-    assert len({identifier for identifier, _ in await serving.pushed(bus)}) == 254
+    assert len({identifier for identifier, _ in await local_server.pushed(bus)}) == 254
 
 
 async def test_a_ref_whose_name_no_event_can_carry_is_refused(

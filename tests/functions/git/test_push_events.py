@@ -10,9 +10,9 @@ from unittest import mock
 
 import pytest
 import structlog
-from tests.functions.git import serving
-from tests.functions.git.client import Git, GitFailedError
-from tests.functions.git.test_stream import connect, request_head, serving_git
+from tests.functions.git import local_server
+from tests.functions.git.git_client import Git, GitFailedError
+from tests.functions.git.test_streaming import connect, request_head, serving_git
 from tests.support.waiting import eventually
 
 from sixfold.bus import open_bus
@@ -32,7 +32,7 @@ async def arrived(bus: Bus, number: int) -> list[tuple[str, str]]:
     """Ids and new commits of the events, once there are `number`."""
 
     async def enough() -> list[tuple[str, str]]:
-        found = await serving.pushed(bus)
+        found = await local_server.pushed(bus)
         return [(identifier, event.new) for identifier, event in found] if len(found) >= number else []
 
     return await eventually(enough, f"{number} events in the log")
@@ -66,7 +66,7 @@ def receive_pack_is(script: str, folder: Path, monkeypatch: pytest.MonkeyPatch) 
 async def test_a_killed_gateway_publishes_the_event_later(
     git: Git, data_dir: Path, repositories: GitRepositories
 ) -> None:
-    async with serving.separate(data_dir, "stuck") as (url, child):
+    async with local_server.separate(data_dir, "stuck") as (url, child):
         folder = await git.working_copy("work", f"{url}/git/web")
         push = asyncio.create_task(git("push", "-o", "ci.skip", "origin", "main", cwd=folder))
         await eventually(lambda: repositories.refs("web"), "the ref moved")
@@ -74,9 +74,9 @@ async def test_a_killed_gateway_publishes_the_event_later(
         with pytest.raises(GitFailedError):
             await push
     for _ in range(2):
-        async with serving.separate(data_dir), open_bus(data_dir=data_dir) as bus:
+        async with local_server.separate(data_dir), open_bus(data_dir=data_dir) as bus:
             assert await commits(bus, 1) == [await git.head(folder)]
-            assert {(each.pusher, *each.options) for _, each in await serving.pushed(bus)} == {
+            assert {(each.pusher, *each.options) for _, each in await local_server.pushed(bus)} == {
                 ("operator:bootstrap", "ci.skip")
             }
 
@@ -88,7 +88,7 @@ async def test_the_log_may_delay_the_event(git: Git, url: str, bus: Bus, reposit
         with pytest.raises(GitFailedError, match=r"git\.pushed events are delayed"):
             await git("push", "origin", "main", cwd=folder)
         assert repositories.refs("web") == {REF: await git.head(folder)}
-        assert await serving.pushed(bus) == []
+        assert await local_server.pushed(bus) == []
     assert await commits(bus, 1) == [await git.head(folder)]
 
 
@@ -130,7 +130,7 @@ async def test_moves_made_in_the_folder_are_published_and_packing_changes_nothin
         heads.append(await git.commit(folder, "file", f"{number}\n"))
         await git("push", "--quiet", "origin", "main", cwd=folder)
     assert await PushEventPublisher(repositories, bus, SystemClock()).sweep() == 3
-    async with serving.serving(data_dir, bus, settings=GitSettings(packs_max=2)) as url:
+    async with local_server.serving(data_dir, bus, settings=GitSettings(packs_max=2)) as url:
         for number in range(3, 9):
             heads.append(await git.commit(folder, "file", f"{number}\n"))
             await git("push", "--quiet", f"{url}/git/web", "main", cwd=folder)
@@ -183,9 +183,9 @@ async def test_an_invalid_answer_is_harmless(git: Git, folder: Path, bus: Bus, m
 
 @pytest.mark.usefixtures("web")
 async def test_a_call_that_times_out_while_it_publishes_loses_no_event(git: Git, data_dir: Path, bus: Bus) -> None:
-    async with serving.serving(data_dir, bus, settings=GitSettings(call_timeout_s=3)) as url:
+    async with local_server.serving(data_dir, bus, settings=GitSettings(call_timeout_s=3)) as url:
         folder = await git.working_copy("work", f"{url}/git/web")
-        with mock.patch.object(bus, "publish", side_effect=serving.stuck) as publish:
+        with mock.patch.object(bus, "publish", side_effect=local_server.stuck) as publish:
             pushing = asyncio.create_task(git("push", "origin", "main", cwd=folder))
             await eventually(lambda: publish.called, "the push waits for the log")
         with pytest.raises(GitFailedError):

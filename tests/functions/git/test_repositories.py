@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 import structlog
-from tests.functions.git import serving
-from tests.functions.git.client import Git
+from tests.functions.git import local_server
+from tests.functions.git.git_client import Git
 from tests.functions.git.test_sizes import commit, entry, write
 from tests.runtime.cli.commands import Sixfold
 from tests.support.waiting import eventually
@@ -47,7 +47,7 @@ async def test_a_repository_is_renamed_and_deleted_and_its_first_branch_is_the_d
     with structlog.testing.capture_logs():  # or the log of the gateway would be in the output
         await asyncio.to_thread(administer)
     await git("push", f"{url}/shop", ":master", cwd=folder)
-    assert [event.new for _, event in await serving.pushed(bus) if event.repository == "shop"] == [NO_COMMIT]
+    assert [event.new for _, event in await local_server.pushed(bus) if event.repository == "shop"] == [NO_COMMIT]
     await repositories.create("web")
     assert repositories.id_of("shop") == first_id != repositories.id_of("web")
     async with repositories.writing("shop"):  # as a push does
@@ -82,12 +82,12 @@ async def test_the_defaults_of_git_3_change_nothing(
     wrapper.chmod(0o755)
     monkeypatch.setenv("PATH", str(wrapper.parent), prepend=":")
     path = await repositories.create("web")
-    async with serving.serving(data_dir, bus) as url:
+    async with local_server.serving(data_dir, bus) as url:
         folder = await git.working_copy("work", f"{url}/git/web")
         for refspec in ("main", "main:topic", ":topic", "main:topic"):
             await git("push", "origin", refspec, cwd=folder)
     head = await git.head(folder)
-    assert [event.new for _, event in await serving.pushed(bus)] == [head, head, NO_COMMIT, head]
+    assert [event.new for _, event in await local_server.pushed(bus)] == [head, head, NO_COMMIT, head]
     assert list(path.glob("objects/pack/*.keep")) == []
     await packing.repack_if_needed(path, GitSettings(packs_max=0))
     await repositories.checkout("web", head, git.home / "build")
@@ -103,7 +103,7 @@ async def test_a_large_push_is_repacked_without_losing_an_object_and_blocks_nobo
         file.touch()
     for file in (*leftovers, web / "objects" / unreachable[:2] / unreachable[2:]):
         os.utime(file, (0, 0))
-    async with serving.serving(data_dir, bus, settings=GitSettings(unindexed_bytes_max=50_000)) as url:
+    async with local_server.serving(data_dir, bus, settings=GitSettings(unindexed_bytes_max=50_000)) as url:
         folder = await git.working_copy("work", f"{url}/git/web")
         head = await git.commit(folder, "large", random.Random(3).randbytes(100_000))
         await git("push", "origin", "main", cwd=folder)

@@ -20,8 +20,8 @@ from botocore.config import Config
 from botocore.exceptions import ClientError
 from tests.clients.cases import REGION
 from tests.conftest import missing
-from tests.functions.git.client import Git, GitFailedError
 from tests.functions.git.cloud import Cloud, Json, policy, refusal, running_cloud, unique
+from tests.functions.git.git_client import Git, GitFailedError
 from tests.support.pages import ROOT, Page
 from typer.testing import CliRunner
 

@@ -24,10 +24,10 @@ import pytest_asyncio
 import structlog
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
-from tests.functions.git.client import Git, GitFailedError
+from tests.functions.git.git_client import Git, GitFailedError
 from tests.functions.git.test_access import git_of
-from tests.functions.identity import people
-from tests.functions.kms.system import System, running_system
+from tests.functions.iam import principals
+from tests.functions.kms.local_system import System, running_system
 from tests.runtime.cli.commands import Sixfold
 from tests.support import buses
 from tests.support.waiting import eventually
@@ -89,7 +89,7 @@ class Team:
 
     async def person(self, *statements: dict[str, Any]) -> Person:
         name = f"user{next(NUMBERS)}"
-        git = git_of(self.system, self.folder / name, await people.user(self.system, name, *statements))
+        git = git_of(self.system, self.folder / name, await principals.user(self.system, name, *statements))
         key, key_file = asyncssh.generate_private_key("ssh-ed25519", comment="laptop"), git.home / "id"
         key_file.touch(mode=0o600)
         key.write_private_key(key_file)
@@ -134,7 +134,7 @@ async def started(folder: Path) -> AsyncIterator[Team]:
             system_file.write(
                 system.data_dir, system_file.System(pid=os.getpid(), bus_url="embedded:", gateway_url=system.url)
             )
-            yield Team(system, folder, await people.operator(system))
+            yield Team(system, folder, await principals.operator(system))
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -320,7 +320,7 @@ async def test_a_key_that_is_taken_away_is_refused_at_once(team: Team, how: str)
         if how == "removed":
             await team.command("ssh-key", "remove", ben.name, ben.key_id)
         elif how == "inactive":
-            await people.call(
+            await principals.call(
                 team.iam.update_ssh_public_key, UserName=ben.name, SSHPublicKeyId=ben.key_id, Status="Inactive"
             )
         else:
@@ -337,18 +337,18 @@ async def test_iam_takes_a_strong_public_key_once(team: Team) -> None:
         return key.public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo).decode()
 
     user, pem = {"UserName": "carol"}, public(2048)
-    await people.call(team.iam.create_user, **user)
+    await principals.call(team.iam.create_user, **user)
     for body, code in (
         (team.ann.key_file.with_suffix(".pub").read_text(), "DuplicateSSHPublicKey"),
         (team.ann.key_file.read_text(), "InvalidPublicKey"),
         (public(1024), "InvalidPublicKey"),
         ("ssh-ed25519 AAAA", "InvalidPublicKey"),
     ):
-        assert await people.refused(team.iam.upload_ssh_public_key, **user, SSHPublicKeyBody=body) == (code, 400)
-    key_id = (await people.call(team.iam.upload_ssh_public_key, **user, SSHPublicKeyBody=pem))["SSHPublicKey"][
+        assert await principals.refused(team.iam.upload_ssh_public_key, **user, SSHPublicKeyBody=body) == (code, 400)
+    key_id = (await principals.call(team.iam.upload_ssh_public_key, **user, SSHPublicKeyBody=pem))["SSHPublicKey"][
         "SSHPublicKeyId"
     ]
-    found = await people.call(team.iam.get_ssh_public_key, **user, SSHPublicKeyId=key_id, Encoding="PEM")
+    found = await principals.call(team.iam.get_ssh_public_key, **user, SSHPublicKeyId=key_id, Encoding="PEM")
     assert found["SSHPublicKey"]["SSHPublicKeyBody"] == pem
     (row,) = await team.command("ssh-key", "list", team.ann.name)
     assert (row["fingerprint"], row["comment"]) == (
@@ -359,10 +359,10 @@ async def test_iam_takes_a_strong_public_key_once(team: Team) -> None:
 
 async def test_ssh_starts_with_the_first_key_and_again_with_the_gateway(tmp_path: Path) -> None:
     async with started(tmp_path) as team:
-        await people.call(team.iam.create_user, UserName="ann")
+        await principals.call(team.iam.create_user, UserName="ann")
         assert not ssh_access.folder_of(team.system.data_dir).exists()
         body = asyncssh.generate_private_key("ssh-ed25519").export_public_key().decode()
-        await people.call(team.iam.upload_ssh_public_key, UserName="ann", SSHPublicKeyBody=body)
+        await principals.call(team.iam.upload_ssh_public_key, UserName="ann", SSHPublicKeyBody=body)
         announcement = ssh_access.folder_of(team.system.data_dir) / "server.json"
         await eventually(announcement.exists, "the server listens")
     first = json.loads(announcement.read_text())

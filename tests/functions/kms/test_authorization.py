@@ -6,7 +6,7 @@ import dataclasses
 from typing import Any
 
 import pytest
-from tests.functions.kms.test_imports import MATERIAL, sent
+from tests.functions.kms.test_import_material import MATERIAL, sent
 from tests.functions.kms.test_operations import ALLOWED, DENIED, ROLE, SILENT, Kms, caller, policy, statement
 
 from sixfold_functions.kms import authorization

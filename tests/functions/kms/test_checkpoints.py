@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.functions.kms.system import System, running_system
+from tests.functions.kms.local_system import System, running_system
 from tests.runtime.cli.commands import Sixfold
 from tests.support import buses
 from tests.support.waiting import DEADLINE_S, eventually

@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 from botocore.exceptions import BotoCoreError, ClientError
-from tests.functions.identity import people
-from tests.functions.kms.boto import operator
-from tests.functions.kms.system import CAPABILITIES, ShiftedClock, System, delete_topics, running_system
+from tests.functions.iam import principals
+from tests.functions.kms.boto_client import operator
+from tests.functions.kms.local_system import CAPABILITIES, ShiftedClock, System, delete_topics, running_system
 from tests.functions.kms.test_checkpoints import signed
 from tests.support import buses
 from tests.support.waiting import eventually
@@ -34,7 +34,7 @@ from sixfold_functions.kms.audit import entries
 from sixfold_functions.kms.client import DataKey, KmsClient, NoAnswerError
 
 KILLS, KILLS_KAFKA = 4, 2
-QUICKLY = str(Path(__file__).with_name("quickly.py"))
+CHECKPOINT_APP = str(Path(__file__).with_name("checkpoint_app.py"))
 SERVING = "kms.serve", "kms.record-calls", "test.checkpoint"
 DEADLINE_S = 60.0
 """A cluster takes a killed member for dead after ten seconds."""
@@ -42,7 +42,7 @@ DEADLINE_S = 60.0
 
 async def start(place: buses.Place, *words: str) -> asyncio.subprocess.Process:
     """`sixfold run …`."""
-    system = ("--data-dir", str(place.data_dir), "--bus", place.url, "--app", QUICKLY)
+    system = ("--data-dir", str(place.data_dir), "--bus", place.url, "--app", CHECKPOINT_APP)
     with (place.data_dir / "log").open("ab") as log:
         return await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "sixfold", *system, "run", *words),
@@ -148,7 +148,7 @@ async def test_whatever_a_killed_gateway_answered_is_in_the_trail(place: buses.P
     gateway = await start(place, "gateway", "--port", port)
     stop, answered = asyncio.Event(), set[str]()
     try:
-        kms = people.client(system, "kms", {"AccessKeyId": "bootstrap", "SecretAccessKey": token}, "local")
+        kms = principals.client(system, "kms", {"AccessKeyId": "bootstrap", "SecretAccessKey": token}, "local")
         key = await eventually(lambda: made(kms), "a key is made", DEADLINE_S) or ""
         asking = [asyncio.create_task(encrypt_until(kms, key, answered, stop)) for _ in range(3)]
         for _ in range(GATEWAY_KILLS):

@@ -13,7 +13,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.functions.kms import published
+from tests.functions.kms import published_vectors
 from tests.functions.kms.test_operations import DOMAIN, Kms
 
 from sixfold_events.types.kms import KeyChanged
@@ -116,7 +116,7 @@ class Holder(Kms):
 def test_our_kdf_is_the_one_of_sp_800_108() -> None:
     wanted = {"PRF": "HMAC_SHA256", "CTRLOCATION": "BEFORE_FIXED", "RLEN": "32_BITS"}
     count = 0
-    for headings, fields in published.nist("KDF", "nist-800-108-KBKDF-CTR.txt"):
+    for headings, fields in published_vectors.nist("KDF", "nist-800-108-KBKDF-CTR.txt"):
         if headings == wanted:
             key, fixed, output = (bytes.fromhex(fields[name]) for name in ("KI", "FIXEDINPUTDATA", "KO"))
             assert kbkdf(key, fixed, int(fields["L"]) // 8) == output
@@ -148,7 +148,7 @@ SIGNATURES = [
 @pytest.mark.parametrize(("file", "spec", "algorithm"), SIGNATURES, ids=[each[0] for each in SIGNATURES])
 def test_verify_takes_the_right_signatures_and_no_others(file: str, spec: str, algorithm: str) -> None:
     kms, results = Holder(), set()
-    for case in published.wycheproof("Signature", file):
+    for case in published_vectors.wycheproof("Signature", file):
         if case.test.get("ctx") or "IncorrectPublicKeyLength" in case.test["flags"]:
             continue  # the API has no context; a key ring has no public key but those that were made with private ones
         key = kms.holds(spec, "SIGN_VERIFY", public=bytes.fromhex(case.group["publicKeyDer"]))
@@ -170,7 +170,7 @@ OAEP = [
 @pytest.mark.parametrize(("file", "spec", "algorithm"), OAEP, ids=[each[0] for each in OAEP])
 def test_decrypt_opens_the_right_ciphertexts_and_no_others(file: str, spec: str, algorithm: str) -> None:
     kms, count = Holder(), 0
-    for case in published.wycheproof("Cipher", file):
+    for case in published_vectors.wycheproof("Cipher", file):
         if case.test.get("label"):
             continue
         count += 1
@@ -192,7 +192,7 @@ CURVES = [
 def test_a_shared_secret_needs_a_point_on_the_curve(curve: str, spec: str, of: ec.EllipticCurve) -> None:
     kms = Holder()
     privates: dict[int, bytes] = {}
-    for case in published.wycheproof("Protocol", f"ecdh_{curve}"):
+    for case in published_vectors.wycheproof("Protocol", f"ecdh_{curve}"):
         number = int(case.test["private"], 16)
         if number not in privates:
             privates[number] = asymmetric.private_bytes(ec.derive_private_key(number, of))

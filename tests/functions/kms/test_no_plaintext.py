@@ -12,8 +12,8 @@ from typing import Any
 import botocore.exceptions
 import pytest
 import structlog
-from tests.functions.identity import people
-from tests.functions.kms.system import System, running_system
+from tests.functions.iam import principals
+from tests.functions.kms.local_system import System, running_system
 from tests.support import buses
 
 from sixfold_events.types.kms import KeyChanged
@@ -118,16 +118,16 @@ async def test_no_answer_has_a_keys_material(tmp_path: Path) -> None:
     usages = {"SYMMETRIC_DEFAULT": "ENCRYPT_DECRYPT", "ECC_NIST_P256": "SIGN_VERIFY", "HMAC_256": "GENERATE_VERIFY_MAC"}
     answers: dict[str, bytes] = {}
     async with running_system(buses.Place("embedded:", tmp_path)) as system:
-        kms = await people.operator(system, "kms")
+        kms = await principals.operator(system, "kms")
         for spec, usage in usages.items():
-            made = await people.call(kms.create_key, KeySpec=spec, KeyUsage=usage)
+            made = await principals.call(kms.create_key, KeySpec=spec, KeyUsage=usage)
             given["KeyId"] = made["KeyMetadata"]["KeyId"]
             for method, operation in kms.meta.method_to_api_mapping.items():
                 shape = kms.meta.service_model.operation_model(operation).input_shape
                 asked = {name: given[name] for name in shape.members if name in given}
                 if method.startswith(asks) and set(shape.required_members) <= set(asked):
                     with contextlib.suppress(botocore.exceptions.ClientError):  # not every key does everything
-                        answer = await people.call(getattr(kms, method), **asked)
+                        answer = await principals.call(getattr(kms, method), **asked)
                         answers[f"{method} of {spec}"] = json.dumps(answer, default=shown).encode()
         material = await key_material(system)
     assert {"generate_data_key of SYMMETRIC_DEFAULT", "get_public_key of ECC_NIST_P256"} < set(answers)

@@ -11,15 +11,15 @@ from typing import NamedTuple
 import msgspec
 import pytest
 from tests.conftest import missing
-from tests.functions.kms import trails
+from tests.functions.kms import sample_trails
 
 from sixfold_events.types.kms import AuditCheckpointed, AuditRecordAppended
 from sixfold_functions.kms.audit import checkpoints
 
-LINKS = trails.chain(12)
-NOTES = [trails.note(LINKS, 5), trails.note(LINKS, 9), trails.note(LINKS, 12)]
+LINKS = sample_trails.chain(12)
+NOTES = [sample_trails.note(LINKS, 5), sample_trails.note(LINKS, 9), sample_trails.note(LINKS, 12)]
 FORGER = checkpoints.Signer("sixfold.audit/2", b"2" * 32)
-IMPOSTOR = checkpoints.Signer(trails.SIGNER.verifier.name, b"3" * 32)
+IMPOSTOR = checkpoints.Signer(sample_trails.SIGNER.verifier.name, b"3" * 32)
 SIGNED_BY = "checkpoint of 12 entries: signed by"
 VERIFIER = Path(__file__).with_name("verify_audit.mjs")
 
@@ -46,7 +46,7 @@ def forged(link: AuditRecordAppended) -> AuditRecordAppended:
 
 def fitted(links: list[AuditRecordAppended], place: int) -> list[AuditRecordAppended]:
     """From `place` on all entries are others: what an administrator could write."""
-    return trails.chain(len(links), after=links[:place], mark="forged")
+    return sample_trails.chain(len(links), after=links[:place], mark="forged")
 
 
 CASES = {
@@ -63,10 +63,12 @@ CASES = {
     "add": Case([*LINKS[:8], *fitted(LINKS, 7)[7:8], *LINKS[8:]], NOTES, 6, "rewritten: entries 6 to 9"),
     "rewrite the end": Case(fitted(LINKS, 10), NOTES, 10, "rewritten: entries 10 to 12"),
     "rewrite and sign again": Case(
-        fitted(LINKS, 6), [NOTES[0], trails.note(fitted(LINKS, 6), 12)], 6, "rewritten: entries 6 to 9"
+        fitted(LINKS, 6), [NOTES[0], sample_trails.note(fitted(LINKS, 6), 12)], 6, "rewritten: entries 6 to 9"
     ),
-    "another signer": Case(LINKS, [*NOTES[:2], trails.note(LINKS, 12, FORGER)], 12, SIGNED_BY),
-    "a wrong key under the right name": Case(LINKS, [*NOTES[:2], trails.note(LINKS, 12, IMPOSTOR)], 12, SIGNED_BY),
+    "another signer": Case(LINKS, [*NOTES[:2], sample_trails.note(LINKS, 12, FORGER)], 12, SIGNED_BY),
+    "a wrong key under the right name": Case(
+        LINKS, [*NOTES[:2], sample_trails.note(LINKS, 12, IMPOSTOR)], 12, SIGNED_BY
+    ),
     "no checkpoints": Case(
         LINKS, [], 9, "older: the newest checkpoint in the topic has 0 entries, but the saved one has 9"
     ),
@@ -75,22 +77,22 @@ CASES = {
 
 
 @pytest.fixture
-def files(tmp_path: Path) -> trails.Files:
+def files(tmp_path: Path) -> sample_trails.Files:
     """Written as `sixfold audit` writes them; somebody saved the checkpoint of nine links."""
-    return trails.Files(tmp_path)
+    return sample_trails.Files(tmp_path)
 
 
-def test_an_untouched_trail_verifies(files: trails.Files) -> None:
-    files.write([*LINKS, *trails.chain(2, "other")], NOTES, NOTES[1:2])
+def test_an_untouched_trail_verifies(files: sample_trails.Files) -> None:
+    files.write([*LINKS, *sample_trails.chain(2, "other")], NOTES, NOTES[1:2])
     ran = files.on_files("verify", "--json")
     found = json.loads(ran.output)
     assert (ran.exit_code, found["problems"]) == (0, [])
-    assert found["covered"] == {trails.CHAIN: 12, "other": 0}
+    assert found["covered"] == {sample_trails.CHAIN: 12, "other": 0}
     assert "12 of 14 entries match signed checkpoints" in files.on_files("verify", saved=False).output
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_tampering_is_named_with_its_first_position(name: str, files: trails.Files) -> None:
+def test_tampering_is_named_with_its_first_position(name: str, files: sample_trails.Files) -> None:
     case = CASES[name]
     files.write(case.links, case.notes, NOTES[1:2])
     ran = files.on_files("verify", "--json")
@@ -101,23 +103,23 @@ def test_tampering_is_named_with_its_first_position(name: str, files: trails.Fil
 
 def test_a_checkpoint_of_another_chain_is_named() -> None:
     """In the topic; a file knows no chain but the one in the note."""
-    other = msgspec.structs.replace(trails.note(trails.chain(4, "other"), 4), chain=trails.CHAIN)
-    [found] = checkpoints.check(LINKS, [*NOTES, other], [trails.SIGNER.verifier]).problems
+    other = msgspec.structs.replace(sample_trails.note(sample_trails.chain(4, "other"), 4), chain=sample_trails.CHAIN)
+    [found] = checkpoints.check(LINKS, [*NOTES, other], [sample_trails.SIGNER.verifier]).problems
     assert (found.seq, "it was signed for 4 entries of other" in found.message) == (4, True)
 
 
-def test_a_trail_without_checkpoints_is_not_called_whole(files: trails.Files) -> None:
+def test_a_trail_without_checkpoints_is_not_called_whole(files: sample_trails.Files) -> None:
     files.write(LINKS, NOTES, [])
     ran = files.run("verify", "--file", files.path("links"))
     assert (ran.exit_code, "--file needs --checkpoints or --from-checkpoint" in ran.output) == (2, True), ran.output
 
 
-def test_a_saved_checkpoint_that_another_key_signed_is_none(files: trails.Files) -> None:
-    files.write(LINKS, NOTES, [trails.note(LINKS, 12, FORGER)])
+def test_a_saved_checkpoint_that_another_key_signed_is_none(files: sample_trails.Files) -> None:
+    files.write(LINKS, NOTES, [sample_trails.note(LINKS, 12, FORGER)])
     ran = files.on_files("verify", "--json")
     assert ran.exit_code == 2
     assert FORGER.verifier.key_hash.hex() in ran.output
-    assert trails.SIGNER.verifier.key_hash.hex() in ran.output
+    assert sample_trails.SIGNER.verifier.key_hash.hex() in ran.output
 
 
 def node(*words: str) -> subprocess.CompletedProcess[str]:
@@ -128,8 +130,8 @@ def node(*words: str) -> subprocess.CompletedProcess[str]:
         missing("node is not installed")
 
 
-def test_a_second_opinion_agrees_on_every_case(files: trails.Files) -> None:
-    files.write([*LINKS, *trails.chain(2, "other")], NOTES, NOTES[1:2])
+def test_a_second_opinion_agrees_on_every_case(files: sample_trails.Files) -> None:
+    files.write([*LINKS, *sample_trails.chain(2, "other")], NOTES, NOTES[1:2])
     ran = node("trail", files.path("key"), files.path("links"), files.path("notes"))
     assert json.loads(ran.stdout) == {"ok": True, "chains": 2, "checkpoints": 3}, ran
     for name, case in CASES.items():
@@ -140,45 +142,51 @@ def test_a_second_opinion_agrees_on_every_case(files: trails.Files) -> None:
 
 
 @pytest.mark.parametrize(("event", "saved"), [(1, [1]), (5, [1]), (6, [1]), (12, [1]), (6, [0, 1]), (6, [2, 0, 1, 1])])
-def test_a_proof_is_checked_with_nothing_but_the_key(event: int, saved: list[int], files: trails.Files) -> None:
+def test_a_proof_is_checked_with_nothing_but_the_key(event: int, saved: list[int], files: sample_trails.Files) -> None:
     files.write(LINKS, NOTES, [NOTES[each] for each in saved])
-    ran = files.on_files("prove", f"{trails.CHAIN}/{event}")
+    ran = files.on_files("prove", f"{sample_trails.CHAIN}/{event}")
     assert ran.exit_code == 0, ran.output
     (files.folder / "proof").write_text(ran.output)
     checked = files.run("verify", "--proof", files.path("proof"), "--from-checkpoint", files.path("saved"))
-    assert (checked.exit_code, f"{trails.CHAIN}/{event}, is included" in checked.output) == (0, True), checked.output
+    assert (checked.exit_code, f"{sample_trails.CHAIN}/{event}, is included" in checked.output) == (0, True), (
+        checked.output
+    )
     other = node("proof", files.path("key"), files.path("proof"), files.path("saved"))
-    assert json.loads(other.stdout) == {"ok": True, "chain": trails.CHAIN, "event": f"{trails.CHAIN}/{event}"}, other
+    assert json.loads(other.stdout) == {
+        "ok": True,
+        "chain": sample_trails.CHAIN,
+        "event": f"{sample_trails.CHAIN}/{event}",
+    }, other
 
 
 SPOILT: dict[str, Callable[[dict[str, object]], object]] = {
     "record": lambda proof: {**proof, "record": str(proof["record"]).replace("Decrypt", "Encrypt")},
     "index": lambda proof: {**proof, "index": 5},
     "path": lambda proof: {**proof, "path": list(proof["path"])[:-1]},  # type: ignore[call-overload]
-    "checkpoint": lambda proof: {**proof, "checkpoint": trails.note(LINKS, 9).note},
-    "signer": lambda proof: {**proof, "checkpoint": trails.note(LINKS, 12, FORGER).note},
+    "checkpoint": lambda proof: {**proof, "checkpoint": sample_trails.note(LINKS, 9).note},
+    "signer": lambda proof: {**proof, "checkpoint": sample_trails.note(LINKS, 12, FORGER).note},
     "since": lambda proof: {**proof, "since": {"size": 9, "path": list(proof["path"])}},  # type: ignore[call-overload]
 }
 
 
 @pytest.mark.parametrize("name", SPOILT)
-def test_a_spoilt_proof_proves_nothing(name: str, files: trails.Files) -> None:
+def test_a_spoilt_proof_proves_nothing(name: str, files: sample_trails.Files) -> None:
     files.write(LINKS, NOTES, NOTES[1:2])
-    proof = json.loads(files.on_files("prove", f"{trails.CHAIN}/7").output)
+    proof = json.loads(files.on_files("prove", f"{sample_trails.CHAIN}/7").output)
     (files.folder / "proof").write_text(json.dumps(SPOILT[name](proof)))
     checked = files.run("verify", "--proof", files.path("proof"), "--from-checkpoint", files.path("saved"))
     assert (checked.exit_code, "is not a valid proof" in checked.output) == (1, True), checked.output
     assert node("proof", files.path("key"), files.path("proof"), files.path("saved")).returncode == 1
 
 
-def test_a_proof_must_continue_every_saved_checkpoint(files: trails.Files) -> None:
-    files.write(LINKS, NOTES, [trails.note([changed(LINKS[0]), *LINKS[1:]], 5), NOTES[1]])
-    (files.folder / "proof").write_text(files.on_files("prove", f"{trails.CHAIN}/7").output)
+def test_a_proof_must_continue_every_saved_checkpoint(files: sample_trails.Files) -> None:
+    files.write(LINKS, NOTES, [sample_trails.note([changed(LINKS[0]), *LINKS[1:]], 5), NOTES[1]])
+    (files.folder / "proof").write_text(files.on_files("prove", f"{sample_trails.CHAIN}/7").output)
     checked = files.run("verify", "--proof", files.path("proof"), "--from-checkpoint", files.path("saved"))
     assert "not a continuation of the saved one with 5 entries" in " ".join(checked.output.split())
 
 
-def test_there_is_no_proof_of_what_is_not_signed_yet(files: trails.Files) -> None:
+def test_there_is_no_proof_of_what_is_not_signed_yet(files: sample_trails.Files) -> None:
     files.write(LINKS, NOTES[:2], NOTES[1:2])
-    assert "no checkpoint includes entry 10" in files.on_files("prove", f"{trails.CHAIN}/10", saved=False).output
+    assert "no checkpoint includes entry 10" in files.on_files("prove", f"{sample_trails.CHAIN}/10", saved=False).output
     assert "no entry has the eventID 'nobody'" in files.on_files("prove", "nobody", saved=False).output

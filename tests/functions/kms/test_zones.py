@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from tests.functions.kms.system import running_system
+from tests.functions.kms.local_system import running_system
 from tests.functions.kms.test_operations import NOW_MS, Kms
 from tests.support import buses
 from typer.testing import CliRunner

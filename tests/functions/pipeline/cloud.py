@@ -13,7 +13,7 @@ from anyio.from_thread import start_blocking_portal
 from tests.clients.cases import REGION, Account
 from tests.functions.deploy import cloud as deployments
 from tests.functions.deploy.cloud import Json, policy, unique
-from tests.functions.deploy.system import running_system
+from tests.functions.deploy.local_system import running_system
 
 from sixfold.capability import LAMBDA, Capability
 from sixfold.files import credentials, system_file

@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from tests.functions.pipeline import world as worlds
-from tests.functions.pipeline.world import World
+from tests.functions.pipeline import local_system as worlds
+from tests.functions.pipeline.local_system import World
 
 from sixfold.testing import Harness
 

@@ -21,7 +21,7 @@ from botocore import xform_name
 from tests.clients import aws_cli
 from tests.clients.cases import REGION
 from tests.functions.deploy.cloud import Json, policy, refusal, unique
-from tests.functions.deploy.system import hooks
+from tests.functions.deploy.local_system import hooks
 from tests.functions.pipeline.cloud import Cloud, action, condition, running_cloud, stage, type_of
 from tests.support.pages import ROOT, Page
 

@@ -12,7 +12,7 @@ from urllib.parse import urlencode
 
 import httpx
 import pytest
-from tests.functions.git.client import Git
+from tests.functions.git.git_client import Git
 from tests.functions.pipeline import provider as providers
 from tests.functions.pipeline.provider import REMOTE, TOKEN, Delivery, pull_request, push
 from tests.support.patience import PATIENCE

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from tests.functions.pipeline.world import World
+from tests.functions.pipeline.local_system import World
 
 from sixfold.testing import Harness
 from sixfold_events.types.deploy import DeployCatalogChanged, DeploymentRequested

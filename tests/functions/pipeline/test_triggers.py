@@ -8,7 +8,7 @@ import json
 import tarfile
 
 import pytest
-from tests.functions.pipeline.world import FUNCTIONS, World, yaml
+from tests.functions.pipeline.local_system import FUNCTIONS, World, yaml
 
 from sixfold.bus import NewRecord
 from sixfold.testing import Harness

@@ -6,16 +6,16 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from tests.functions.kms.system import System, running_system
-from tests.functions.volume import inside
+from tests.functions.kms.local_system import System, running_system
+from tests.functions.volume import in_process_cluster
 from tests.support import buses
 
 from sixfold_functions.volume.protocol import placement
 
 
 @pytest.fixture
-async def volume(tmp_path: Path) -> AsyncIterator[inside.InsideVolume]:
-    async with inside.opened(tmp_path) as made:
+async def volume(tmp_path: Path) -> AsyncIterator[in_process_cluster.InsideVolume]:
+    async with in_process_cluster.opened(tmp_path) as made:
         await made.start(*placement.COPIES)
         yield made
 

@@ -12,9 +12,9 @@ from typing import Any, cast
 
 import msgspec
 import pytest
-from tests.functions.volume import inside
-from tests.functions.volume.inside import FaultyBus, InsideVolume, drawn
-from tests.functions.volume.making import E1, E2, ack, batch, truncation
+from tests.functions.volume import in_process_cluster
+from tests.functions.volume.in_process_cluster import FaultyBus, InsideVolume, drawn
+from tests.functions.volume.sample_events import E1, E2, ack, batch, truncation
 from tests.support.waiting import eventually
 
 from sixfold import capability, errors, publisher
@@ -49,7 +49,7 @@ async def test_records_of_one_byte_are_read_in_answers_that_their_topic_takes(vo
 
 async def test_an_answer_that_can_never_be_stored_becomes_an_error_and_the_copy_answers_on(tmp_path: Path) -> None:
     small = TopicSpec(name=placement.topics("default").node_replies, partitions=1, record_bytes_max=3000)
-    async with inside.opened(tmp_path, small) as volume:
+    async with in_process_cluster.opened(tmp_path, small) as volume:
         await volume.start(*placement.COPIES)
         async with volume.writer() as writer, volume.client() as client:
             await writer.append([b"x" * 500] * 10)
@@ -72,7 +72,7 @@ async def test_what_is_announced_while_a_client_opens_is_heard(tmp_path: Path, m
         return await load(bus, registry, name)
 
     monkeypatch.setattr(discovery, "load", meanwhile)
-    async with inside.opened(tmp_path) as volume, volume.client() as client:
+    async with in_process_cluster.opened(tmp_path) as volume, volume.client() as client:
         await eventually(lambda: client.announced is not None, "the announcement is heard")
         assert client.announced is not None
         assert client.announced.durable_lsn == 7
@@ -331,7 +331,7 @@ async def test_a_backup_that_fell_silent_is_seen_long_before_records_go_without_
 async def test_disks_that_are_nearly_full_are_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     free = {"a1": disk.KEPT_BYTES - 1, "b2": disk.KEPT_BYTES + 300_000_000}
     monkeypatch.setattr(disk, "room", lambda folder: (free.get(folder.name, 1 << 40), 1 << 40))
-    async with inside.opened(tmp_path) as volume:
+    async with in_process_cluster.opened(tmp_path) as volume:
         await volume.start(*placement.COPIES)
         state = await volume.status()
     found = {copy.copy: (copy.free_bytes, copy.state) for copy in state.copies if copy.copy in free}

@@ -16,10 +16,21 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from structlog.testing import capture_logs
-from tests.functions.kms.system import System
-from tests.functions.volume import copies
-from tests.functions.volume.copies import A1, LABEL, MARK, append, content, grown, log, payloads, restart, rotate
-from tests.functions.volume.inside import InsideVolume
+from tests.functions.kms.local_system import System
+from tests.functions.volume import simulated_nodes
+from tests.functions.volume.in_process_cluster import InsideVolume
+from tests.functions.volume.simulated_nodes import (
+    A1,
+    LABEL,
+    MARK,
+    append,
+    content,
+    grown,
+    log,
+    payloads,
+    restart,
+    rotate,
+)
 from tests.simulation.lossy import ARN, Keys, LossyDisk, data_key
 from tests.simulation.world import World
 from tests.support.waiting import eventually
@@ -52,7 +63,7 @@ def test_no_file_of_a_copy_holds_a_payload_and_readers_get_all() -> None:
             assert MARK not in data, name
             assert not any(key.plaintext in data for key in world.keys["a1"].made), name
         rotate(world)
-        assert copies.rewrite(world.copies["a1"].rewriter()) > 3
+        assert simulated_nodes.rewrite(world.copies["a1"].rewriter()) > 3
         restart(world)
         assert payloads(world) == before
 
@@ -87,7 +98,7 @@ def test_a_frame_that_was_moved_or_made_by_somebody_else_is_refused(moved: bool)
     disk = grown().disks["a1"]
     path = disk.segments()[2]
     data = disk.open(path).read_at(0, disk.size(path))
-    starts = copies.boundaries(data)
+    starts = simulated_nodes.boundaries(data)
     second, third = frames.decode(data, starts[1]), frames.decode(data, starts[2])
     assert second is not None
     assert third is not None
@@ -103,7 +114,7 @@ def full(request: pytest.FixtureRequest) -> World:
     world = grown()
     if request.param == "written anew":
         rotate(world)
-        copies.rewrite(world.copies["a1"].rewriter())
+        simulated_nodes.rewrite(world.copies["a1"].rewriter())
         rotate(world, reencrypt=False)
     return world
 
@@ -194,7 +205,7 @@ def test_no_nonce_is_used_twice_under_one_key_whatever_crashes(steps: list[str],
                 keyring.use(keys.fresh(), reencrypt=True)
                 made.roll()
             elif step == "rewrite":
-                copies.rewrite(Rewriter(disk, A1, made, label=LABEL, keyring=keyring))
+                simulated_nodes.rewrite(Rewriter(disk, A1, made, label=LABEL, keyring=keyring))
             else:
                 if step == "lose power":
                     # a frame was on its way: any beginning of it may be on the disk
@@ -253,7 +264,7 @@ def test_what_was_plain_or_under_an_old_key_is_under_the_new_one_and_lies_where_
 def test_without_the_index_everything_is_found_in_what_was_written_anew() -> None:
     world = grown()
     rotate(world)
-    copies.rewrite(world.copies["a1"].rewriter())
+    simulated_nodes.rewrite(world.copies["a1"].rewriter())
     restart(world, lost="index")
     assert payloads(world) == payloads(world, "b1")
 
@@ -287,11 +298,11 @@ def test_a_crash_at_any_call_of_rewriting_loses_nothing_and_the_next_start_finis
         made = log(disk, keyring, size=700)
         everything = batches(made)
         assert len(everything) == 6
-        copies.crash_at(disk, calls)
-        with contextlib.suppress(copies.Crash):
+        simulated_nodes.crash_at(disk, calls)
+        with contextlib.suppress(simulated_nodes.Crash):
             keyring.use(new, reencrypt=True)
             made.roll()
-            copies.rewrite(Rewriter(disk, A1, made, label=LABEL, keyring=keyring))
+            simulated_nodes.rewrite(Rewriter(disk, A1, made, label=LABEL, keyring=keyring))
             crashed = False
         disk.before = lambda: None
         if crashed and power:
@@ -304,7 +315,7 @@ def test_a_crash_at_any_call_of_rewriting_loses_nothing_and_the_next_start_finis
         assert batches(made) == everything
         rewriter = Rewriter(disk, A1, made, label=LABEL, keyring=keyring)
         rewriter.tidy()
-        copies.rewrite(rewriter)
+        simulated_nodes.rewrite(rewriter)
         assert not [name for name in disk.names(A1) if name.endswith(".new")]
         assert set(ids(disk)) == {new.id}
         assert batches(log(disk, Keyring([new]), size=700)) == everything
@@ -317,12 +328,12 @@ def test_a_full_disk_stops_rewriting_and_harms_nothing() -> None:
     everything, before = payloads(world), ids(world.disks["a1"])
     world.disks["a1"].room_bytes = 2000
     with pytest.raises(NoRoomError, match="not enough disk space in /volume/a1 to re-encrypt segment 1"):
-        copies.rewrite(world.copies["a1"].rewriter())
+        simulated_nodes.rewrite(world.copies["a1"].rewriter())
     world.disks["a1"].room_bytes = None
     assert ids(world.disks["a1"]) == before
     assert not [name for name in world.disks["a1"].names(A1) if name.endswith(".new")]
     assert payloads(world) == everything
-    copies.rewrite(world.copies["a1"].rewriter())
+    simulated_nodes.rewrite(world.copies["a1"].rewriter())
     assert payloads(world) == everything
 
 

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.functions.volume import inside
-from tests.functions.volume.inside import PATIENT, InsideVolume
-from tests.functions.volume.making import E1, E2, ack, batch, bump, truncation
+from tests.functions.volume import in_process_cluster
+from tests.functions.volume.in_process_cluster import PATIENT, InsideVolume
+from tests.functions.volume.sample_events import E1, E2, ack, batch, bump, truncation
 from tests.support.waiting import eventually
 
 from sixfold.bus import reader
@@ -206,7 +206,7 @@ async def between_copies(volume: InsideVolume) -> list[Event]:
 async def aged(tmp_path: Path) -> AsyncIterator[InsideVolume]:
     """A volume of 80 records, the first of which no partition has any more; no writer."""
     short = TopicSpec(name=REDO, partitions=len(placement.COPIES), retention_bytes=8_000)
-    async with inside.opened(tmp_path, short) as volume:
+    async with in_process_cluster.opened(tmp_path, short) as volume:
         await volume.start(*placement.COPIES)
         await volume.append_each([b"x" * 200] * 80)
 
@@ -310,7 +310,7 @@ async def test_an_emptied_copy_counts_for_nothing_before_it_is_level(aged: Insid
     status = await aged.status()
     assert (status.answering, status.writable) == (3, False)
     assert await aged.state_of("b1") == "joining"
-    drawn = inside.drawn(status)
+    drawn = in_process_cluster.drawn(status)
     assert "joining" in drawn
     assert "3 of 6 copies respond (b1 lost their logs and do not count until they have caught up)" in drawn
 
@@ -325,7 +325,7 @@ async def test_an_emptied_copy_counts_for_nothing_before_it_is_level(aged: Insid
 
 
 async def test_a_copy_that_lost_its_folder_joins_although_its_partition_has_the_first_record(tmp_path: Path) -> None:
-    async with inside.opened(tmp_path) as volume:
+    async with in_process_cluster.opened(tmp_path) as volume:
         await volume.start(*placement.COPIES)
         await volume.stop(*placement.COPIES)  # empty logs alone are no loss
         await volume.start(*placement.COPIES[:5])
@@ -340,7 +340,7 @@ async def test_a_copy_that_lost_its_folder_joins_although_its_partition_has_the_
 
 
 async def test_four_lost_folders_stop_a_volume_until_an_operator_trusts_the_partitions(tmp_path: Path) -> None:
-    async with inside.opened(tmp_path) as volume:
+    async with in_process_cluster.opened(tmp_path) as volume:
         await volume.start(*placement.COPIES)
         await volume.append_each([b"one"])
         lost = placement.COPIES[:4]

@@ -11,10 +11,10 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.functions.volume import inside, test_client
-from tests.functions.volume.backup.making import backing_up, opened
-from tests.functions.volume.inside import PATIENT, InsideVolume
-from tests.functions.volume.making import E1, E2, E3, ack, bump, membership
+from tests.functions.volume import in_process_cluster, test_client
+from tests.functions.volume.backup.sample_backups import backing_up, opened
+from tests.functions.volume.in_process_cluster import PATIENT, InsideVolume
+from tests.functions.volume.sample_events import E1, E2, E3, ack, bump, membership
 from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
@@ -394,7 +394,7 @@ def test_who_leaves_a_replacement_under_way_is_told_how_to_look_and_how_to_go_ba
 async def test_a_copy_is_replaced_under_appends_and_everyone_learns_of_it(tmp_path: Path) -> None:
     """A backup and a replica that followed the old copy, a replica that begins later, a scrub, a comparison."""
     folder = tmp_path / "backups"
-    async with inside.opened(tmp_path / "data") as volume:
+    async with in_process_cluster.opened(tmp_path / "data") as volume:
         await volume.start(*(copy for copy in placement.COPIES if copy != "a1"))  # so that a2 is the near one
         async with (
             backing_up(volume, opened(folder)),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from tests.functions.volume.making import E1, E2, E3, ack, admission, batch, bump, truncation
+from tests.functions.volume.sample_events import E1, E2, E3, ack, admission, batch, bump, truncation
 
 from sixfold.testing import Harness
 from sixfold_events.types.volume import VolumeRedoBatch, VolumeStatusChanged

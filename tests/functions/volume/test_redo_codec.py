@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.functions.volume.making import batch
+from tests.functions.volume.sample_events import batch
 
 from sixfold_events import avro
 from sixfold_events.types.volume import VolumeNodeAcknowledged, VolumeRedoBatch

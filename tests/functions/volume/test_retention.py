@@ -13,9 +13,9 @@ import hypothesis.strategies as st
 import msgspec
 import pytest
 from hypothesis import given
-from tests.functions.volume import copies, inside
-from tests.functions.volume.backup import making
-from tests.functions.volume.inside import InsideVolume
+from tests.functions.volume import in_process_cluster, simulated_nodes
+from tests.functions.volume.backup import sample_backups
+from tests.functions.volume.in_process_cluster import InsideVolume
 from tests.simulation.world import World
 from tests.simulation.writer import Writer, settle
 from tests.support import waiting
@@ -110,9 +110,9 @@ SEGMENT = 20_000
 @pytest.fixture
 async def volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[InsideVolume]:
     """Six copies with small segments, and a rule that is looked at ten times a second."""
-    inside.collect_soon(monkeypatch, SEGMENT)
+    in_process_cluster.collect_soon(monkeypatch, SEGMENT)
     monkeypatch.setattr(retention, "LOOK_S", 0.1)
-    async with inside.opened(tmp_path) as made:
+    async with in_process_cluster.opened(tmp_path) as made:
         await made.start(*placement.COPIES)
         yield made
 
@@ -206,7 +206,7 @@ async def test_a_log_lets_go_of_what_its_user_gives_up_and_of_nothing_else(volum
         assert len((await client.read(compacted_lsn + 1, 5, copy="b2")).payloads) == 5
         state = await client.status()
         assert {copy.copy: copy.first_lsn for copy in state.copies}["b2"] == compacted_lsn + 1
-        assert "records are kept from LSN" in inside.drawn(state)
+        assert "records are kept from LSN" in in_process_cluster.drawn(state)
 
 
 async def test_a_replica_that_wants_records_which_nobody_keeps_is_told_so(volume: InsideVolume) -> None:
@@ -226,8 +226,8 @@ async def test_a_replica_that_wants_records_which_nobody_keeps_is_told_so(volume
 
 async def test_a_log_that_was_trimmed_before_it_had_a_backup_gets_none(volume: InsideVolume, tmp_path: Path) -> None:
     """A backup has every record from the first on; half of one would restore nothing."""
-    backup = making.opened(tmp_path / "backups")
-    service = making.service(volume, backup)
+    backup = sample_backups.opened(tmp_path / "backups")
+    service = sample_backups.service(volume, backup)
     async with volume.writer() as writer:
         await trimmed(volume, writer)
         with pytest.raises(uploader.OvertakenError, match="it must have every record"):
@@ -431,7 +431,7 @@ def test_a_volume_whose_user_keeps_little_takes_bounded_room_however_much_is_wri
 def test_a_start_begins_with_the_floor_and_the_index_can_be_made_anew(collected: TrimmedVolume) -> None:
     before = collected.records("a1"), collected.floors()["a1"]
     for lost in ("", "index"):
-        copies.restart(collected.world, lost=lost)
+        simulated_nodes.restart(collected.world, lost=lost)
         assert (collected.records("a1"), collected.floors()["a1"]) == before
         assert collected.is_level()
     collected.write(50)
@@ -458,7 +458,7 @@ def test_a_torn_slot_of_the_floor_leaves_the_other(collected: TrimmedVolume) -> 
     """The segments are there until the newer one is synced."""
     compacted_lsn = collected.floors()["a1"]
     collected.world.copies["a1"].close()
-    path = copies.A1 / "floor"
+    path = simulated_nodes.A1 / "floor"
     for position in (3, 515):  # one of them is the newer
         data = collected.world.disks["a1"].open(path).read_at(0, 1024)
         collected.world.disks["a1"].damage(path, position)
@@ -482,8 +482,8 @@ def test_a_loss_of_power_at_any_point_of_a_collection_loses_nothing() -> None:
         made.backup_lsn = ALL
         a1, disk = made.world.copies["a1"], made.world.disks["a1"]
         a1.node.backup_lsn = ALL
-        copies.crash_at(disk, change)
-        with contextlib.suppress(copies.Crash):
+        simulated_nodes.crash_at(disk, change)
+        with contextlib.suppress(simulated_nodes.Crash):
             assert a1.collector.collect()
             done = True
         disk.before = lambda: None

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.functions.volume import inside
+from tests.functions.volume import in_process_cluster
 from tests.support.waiting import eventually
 
 from sixfold.bus.base import BusUnavailableError, NewRecord
@@ -23,7 +23,7 @@ from sixfold_functions.volume.writer import standby
 async def test_a_standby_waits_for_silence_on_a_bus_that_responds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, for_a_minute: str
 ) -> None:
-    async with inside.opened(tmp_path, *topics.specs("default")) as volume:
+    async with in_process_cluster.opened(tmp_path, *topics.specs("default")) as volume:
         ack, offsets = [NewRecord(placement.topics("default").acks, b"", partition=0)], volume.bus.offsets
 
         class Clock:
@@ -65,7 +65,7 @@ async def test_a_writer_that_was_replaced_waits_and_takes_over_again(
         await silences.get()
 
     monkeypatch.setattr(standby, "until_no_writer", until_no_writer)
-    async with inside.opened(tmp_path) as volume:
+    async with in_process_cluster.opened(tmp_path) as volume:
         await volume.start(*placement.COPIES, "writer")
         async with volume.client() as client:
             silences.put_nowait(None)

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 import structlog
-from tests.functions.volume import inside
-from tests.functions.volume.inside import FaultyBus, InsideVolume
-from tests.functions.volume.making import E1, E2, ack, batch
+from tests.functions.volume import in_process_cluster
+from tests.functions.volume.in_process_cluster import FaultyBus, InsideVolume
+from tests.functions.volume.sample_events import E1, E2, ack, batch
 from tests.simulation.lossy import StillClock
 from tests.support import buses
 from tests.support.waiting import eventually
@@ -196,7 +196,7 @@ async def test_clients_that_wait_share_a_batch(volume: InsideVolume) -> None:
 
 
 async def test_a_recovery_ignores_a_late_report_of_a_copy_that_has_lost_its_log_since(tmp_path: Path) -> None:
-    async with inside.opened(tmp_path) as volume:
+    async with in_process_cluster.opened(tmp_path) as volume:
         writer = VolumeWriter(volume.bus, registry=volume.registry, name="new")
         epoch = writer.recovery.begin()
         before = ack("a1", 0, epoch=epoch)
@@ -208,7 +208,7 @@ async def test_a_recovery_ignores_a_late_report_of_a_copy_that_has_lost_its_log_
 async def test_a_lost_acknowledgement_delays_the_next_batch_briefly(volume: InsideVolume) -> None:
     """It may be lost on its way, and then only what follows shows the copies that they lack it."""
     bus = FaultyBus(volume.bus)
-    async with VolumeWriter(bus, registry=volume.registry, name="deaf", settings=inside.PATIENT) as writer:
+    async with VolumeWriter(bus, registry=volume.registry, name="deaf", settings=in_process_cluster.PATIENT) as writer:
         await writer.append([b"heard of"])
         bus.silence(writer.topics.acks, ["a1"])  # its partition is the topic's only one
         appends = [asyncio.create_task(writer.append([data])) for data in (b"one", b"two")]
@@ -423,7 +423,7 @@ async def test_appends_are_acknowledged_without_a_zone_and_it_is_level_once_it_i
     monkeypatch.setattr(senders, "STALL_S", 0.2)
     monkeypatch.setattr(senders, "LANE_BYTES_MAX", 20_000)
     volume.bus = bus = FaultyBus(volume.bus)
-    async with volume.writer(settings=inside.PATIENT) as writer:
+    async with volume.writer(settings=in_process_cluster.PATIENT) as writer:
         await writer.append([b"all six"])
         bus.hang(REDO, ("c1", "c2"))
         for _ in range(60):
@@ -455,9 +455,9 @@ async def test_a_writer_confirms_an_empty_volume_rarely(volume: InsideVolume) ->
 
 
 async def test_a_zone_may_stop_and_one_more_copy_stops_writes_only(tmp_path: Path) -> None:
-    async with inside.opened(tmp_path, name="orders") as volume:
+    async with in_process_cluster.opened(tmp_path, name="orders") as volume:
         await volume.start(*placement.COPIES)
-        async with volume.writer(settings=inside.PATIENT) as writer, volume.client() as client:
+        async with volume.writer(settings=in_process_cluster.PATIENT) as writer, volume.client() as client:
             await writer.append([b"one", b"two"])
             await volume.stop("a1", "a2")
             await writer.append([b"three"])

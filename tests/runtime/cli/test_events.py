@@ -14,7 +14,7 @@ from typing import Any, Literal
 
 import msgspec
 import pytest
-from tests.functions.registry import serving
+from tests.functions.schema_registry import local_server
 from tests.runtime.cli.commands import ORDER, Sixfold
 from tests.support import buses
 
@@ -275,7 +275,7 @@ async def test_schema_register_does_what_it_planned(
     frozen(sixfold, 1)
     frozen(sixfold, 2, {"name": "note", "type": "string", "default": ""})
     subject = "order.placed-order.OrderPlaced"
-    async with serving.served(buses.Place("embedded:", sixfold.data_dir)) as served:
+    async with local_server.served(buses.Place("embedded:", sixfold.data_dir)) as served:
         url = served.url.removesuffix("/registry")
         system_file.write(sixfold.data_dir, system_file.System(pid=1, bus_url="embedded:", gateway_url=url))
         command = (*app, "schema", "register", "--registry", "embedded:")
@@ -306,7 +306,7 @@ async def test_an_incompatible_schema_prevents_all_registrations(
 ) -> None:
     frozen(sixfold, 1)
     frozen(sixfold, 2, {"name": "shop", "type": "string"})
-    async with serving.served(buses.Place("embedded:", sixfold.data_dir)) as served:
+    async with local_server.served(buses.Place("embedded:", sixfold.data_dir)) as served:
         monkeypatch.setenv("SIXFOLD_REGISTRY_URL", served.url)
         monkeypatch.setenv("SIXFOLD_REGISTRY_TOKEN", served.token)
         done = await asyncio.to_thread(sixfold.run, *app, "schema", "register", "--json")

@@ -14,8 +14,8 @@ import pytest
 from botocore.auth import SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
-from tests.functions.identity import people
-from tests.functions.kms.system import everything
+from tests.functions.iam import principals
+from tests.functions.kms.local_system import everything
 from tests.runtime.gateway.conftest import Running
 
 from sixfold import capability
@@ -112,14 +112,14 @@ async def test_a_user_or_role_may_not_do_what_an_operator_may(gateway: Running) 
 
     def signed_in() -> list[Credentials]:
         system: Any = gateway
-        iam = people.client(system, "iam", {"AccessKeyId": "bootstrap", "SecretAccessKey": gateway.token})
+        iam = principals.client(system, "iam", {"AccessKeyId": "bootstrap", "SecretAccessKey": gateway.token})
         iam.create_user(UserName="ann")
-        iam.put_user_policy(UserName="ann", PolicyName="all", PolicyDocument=people.document(people.ALLOW_ALL))
-        iam.create_role(RoleName="all", AssumeRolePolicyDocument=people.trust(f"{people.ACCOUNT}:user/ann"))
-        iam.put_role_policy(RoleName="all", PolicyName="all", PolicyDocument=people.document(people.ALLOW_ALL))
+        iam.put_user_policy(UserName="ann", PolicyName="all", PolicyDocument=principals.document(principals.ALLOW_ALL))
+        iam.create_role(RoleName="all", AssumeRolePolicyDocument=principals.trust(f"{principals.ACCOUNT}:user/ann"))
+        iam.put_role_policy(RoleName="all", PolicyName="all", PolicyDocument=principals.document(principals.ALLOW_ALL))
         user = iam.create_access_key(UserName="ann")["AccessKey"]
-        sts = people.client(system, "sts", user)
-        role = sts.assume_role(RoleArn=f"{people.ACCOUNT}:role/all", RoleSessionName="session")["Credentials"]
+        sts = principals.client(system, "sts", user)
+        role = sts.assume_role(RoleArn=f"{principals.ACCOUNT}:role/all", RoleSessionName="session")["Credentials"]
         names = ("AccessKeyId", "SecretAccessKey", "SessionToken")
         return [Credentials(*map(found.get, names)) for found in (user, role)]
 

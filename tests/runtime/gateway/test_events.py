@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from tests.functions.kms.system import everything
+from tests.functions.kms.local_system import everything
 from tests.runtime.gateway.conftest import Running
 
 from sixfold import bus, capability

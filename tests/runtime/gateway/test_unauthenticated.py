@@ -18,7 +18,7 @@ import structlog
 from botocore.auth import SigV4QueryAuth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
-from tests.functions.kms.system import everything
+from tests.functions.kms.local_system import everything
 from tests.runtime.cli.commands import Sixfold
 from tests.runtime.gateway.conftest import Running, running
 from tests.runtime.gateway.test_auth import HEALTH, arrived, ask, connected, signed

@@ -10,9 +10,17 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from tests.functions.kms.system import System
-from tests.functions.volume.backup.making import BEGAN_MS, DAY_MS, FlakyStore, archive_of, batches, opened, records
-from tests.functions.volume.making import E1
+from tests.functions.kms.local_system import System
+from tests.functions.volume.backup.sample_backups import (
+    BEGAN_MS,
+    DAY_MS,
+    FlakyStore,
+    archive_of,
+    batches,
+    opened,
+    records,
+)
+from tests.functions.volume.sample_events import E1
 from tests.support.object_store import MemoryStore
 from tests.support.waiting import eventually
 

@@ -9,9 +9,17 @@ from pathlib import Path
 
 import pytest
 import structlog
-from tests.functions.volume import inside
-from tests.functions.volume.backup.making import BEGAN_MS, DAY_MS, archive_of, backing_up, batches, opened, records
-from tests.functions.volume.inside import InsideVolume
+from tests.functions.volume import in_process_cluster
+from tests.functions.volume.backup.sample_backups import (
+    BEGAN_MS,
+    DAY_MS,
+    archive_of,
+    backing_up,
+    batches,
+    opened,
+    records,
+)
+from tests.functions.volume.in_process_cluster import InsideVolume
 from tests.support import buses, naming, waiting
 from tests.support.object_store import MemoryStore
 from tests.support.waiting import eventually
@@ -85,7 +93,7 @@ async def test_a_backup_of_another_volume_with_the_same_name_is_left_alone(
     async with backing_up(volume, backup()):
         await volume.append_each([b"old"] * 3)
         await eventually(lambda: backup().chain.last_lsn >= 3, "all is in the backup")
-    async with inside.opened(tmp_path / "new") as other:
+    async with in_process_cluster.opened(tmp_path / "new") as other:
         await other.start(*placement.COPIES)
         await other.append_each([b"new"] * count)
         async with backing_up(other, backup()) as task:
@@ -97,7 +105,7 @@ async def test_a_backup_of_another_volume_with_the_same_name_is_left_alone(
 
 @pytest.mark.parametrize("days", ["0", "36", "week"])
 async def test_a_retention_that_cannot_be_is_refused(tmp_path: Path, days: str) -> None:
-    async with inside.opened(tmp_path) as volume:
+    async with in_process_cluster.opened(tmp_path) as volume:
         with pytest.raises(errors.UsageError, match=f"--retention-days {days}: expected a number of 1 to 35"):
             await services.run_backup(volume.process("volume.backup", {"retention-days": days}))
 
@@ -106,7 +114,7 @@ async def test_trimmed_volumes_restore(
     tmp_path: Path, place: buses.Place, names: naming.Names, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-    inside.collect_soon(monkeypatch, 20_000)
+    in_process_cluster.collect_soon(monkeypatch, 20_000)
     written: list[bytes] = []
     async with buses.open_bus(place) as bus:
         volume = InsideVolume(bus, tmp_path, names("p"))
@@ -167,7 +175,7 @@ def past(tmp_path: Path) -> Archive:
 @pytest.fixture
 async def again(tmp_path: Path) -> AsyncIterator[InsideVolume]:
     """The volume that is to be made; nothing of it runs."""
-    async with inside.opened(tmp_path / "data", name="again") as made:
+    async with in_process_cluster.opened(tmp_path / "data", name="again") as made:
         yield made
 
 

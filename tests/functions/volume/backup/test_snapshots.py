@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
 import pytest
-from tests.functions.volume import inside
-from tests.functions.volume.backup.making import (
+from tests.functions.volume import in_process_cluster
+from tests.functions.volume.backup.sample_backups import (
     BEGAN_MS,
     DAY_MS,
     archive_of,
@@ -20,7 +20,7 @@ from tests.functions.volume.backup.making import (
     records,
     snapshot_at,
 )
-from tests.functions.volume.inside import InsideVolume
+from tests.functions.volume.in_process_cluster import InsideVolume
 from tests.simulation.backups import Killed, LossyStore
 from tests.support.object_store import MemoryStore
 from tests.support.waiting import eventually
@@ -45,7 +45,7 @@ async def test_a_snapshot_is_stored_as_a_whole_or_not_at_all(
     volume: InsideVolume, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshots, "PART_BYTES", 4)
-    async with volume.writer("first", inside.PATIENT) as writer:
+    async with volume.writer("first", in_process_cluster.PATIENT) as writer:
         await writer.append([b"1", b"2"])
         stale = writer.epoch
     await volume.append_each([b"3"])
@@ -79,10 +79,10 @@ async def test_a_snapshot_is_stored_as_a_whole_or_not_at_all(
 async def test_the_nodes_delete_behind_a_snapshot_where_replicas_and_new_backups_begin(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    inside.collect_soon(monkeypatch, 20_000)
-    async with inside.opened(tmp_path) as volume:
+    in_process_cluster.collect_soon(monkeypatch, 20_000)
+    async with in_process_cluster.opened(tmp_path) as volume:
         await volume.start(*placement.COPIES)
-        async with volume.writer(settings=inside.PATIENT) as writer, volume.client() as client:
+        async with volume.writer(settings=in_process_cluster.PATIENT) as writer, volume.client() as client:
             for _ in range(30):
                 await writer.append([bytes(2_000)])
             await of(volume).save(25, chunks(b"state"))
@@ -126,12 +126,12 @@ async def test_a_new_volume_begins_at_the_newest_snapshot_that_fits(tmp_path: Pa
     for piece in kept.chain.pieces[:2]:
         kept.store.replace(piece.name, b"nobody reads this")
     expected = [b"record %d" % lsn for lsn in range(23, 41)]
-    async with inside.opened(tmp_path, name="again") as again:
+    async with in_process_cluster.opened(tmp_path, name="again") as again:
         await restore.new_volume(
             again.bus, kept, None, lsn=40, volume="again", shared=shared, registry=again.registry, clock=CLOCK
         )
         await again.start(*placement.COPIES)
-        async with again.writer(settings=inside.PATIENT) as writer, again.client() as client:
+        async with again.writer(settings=in_process_cluster.PATIENT) as writer, again.client() as client:
             await writer.append([b"new"])
             begun = await nodes.begin(client, "a2", undo=False, timeout_s=60.0)
             await again.start(begun.replacement)

@@ -10,11 +10,11 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from tests.functions.kms.system import System
-from tests.functions.volume import inside
-from tests.functions.volume.backup.making import BEGAN_MS, DAY_MS, backing_up, chunks, opened, read, records
-from tests.functions.volume.inside import InsideVolume
-from tests.functions.volume.making import E1
+from tests.functions.kms.local_system import System
+from tests.functions.volume import in_process_cluster
+from tests.functions.volume.backup.sample_backups import BEGAN_MS, DAY_MS, backing_up, chunks, opened, read, records
+from tests.functions.volume.in_process_cluster import InsideVolume
+from tests.functions.volume.sample_events import E1
 from tests.support import waiting
 from tests.support.object_store import MemoryStore
 from tests.support.waiting import eventually
@@ -50,7 +50,7 @@ async def test_a_lost_volume_comes_back_at_an_earlier_time_and_its_survivors_are
     await volume.append_each([b"lost 4", b"lost 5"])
     for lsn in (2, 5):
         await old.save(lsn, chunks(b"state at %d" % lsn))
-    async with inside.opened(tmp_path / "new") as new:
+    async with in_process_cluster.opened(tmp_path / "new") as new:
         async with backing_up(volume, opened(store)) as survivor:
             await eventually(lambda: opened(store).chain.last_lsn == 5, "all is in the backup")
             with pytest.raises(RestoreError, match="only where nothing of it is left"):
@@ -83,7 +83,7 @@ async def test_an_encrypted_volume_comes_back_when_its_services_start(
     kms: System, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store, secret = tmp_path / "store", b"the secret of the owner"
-    async with inside.opened(tmp_path) as new, inside.opened(tmp_path / "old") as old:
+    async with in_process_cluster.opened(tmp_path) as new, in_process_cluster.opened(tmp_path / "old") as old:
         monkeypatch.setenv("SIXFOLD_VOLUME_GATEWAY_URL", kms.url)
         kept, named = opened(store), KeySettings(kms_key="alias/volume", gateway_url=kms.url)
         await keys.unlock(new.process("backup"), kept, named, making=True)

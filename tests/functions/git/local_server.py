@@ -1,0 +1,104 @@
+"""The gateway with the Git room alone: in this process, or as one to be killed.
+
+`python -m tests.functions.git.local_server DATA_DIR [stuck]` prints its URL and runs until it is killed. With `stuck` a
+publish never ends, so it can be killed between the move of a ref and its event.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any, cast
+from unittest import mock
+
+import uvicorn
+from tests.support.checkout import ROOT
+from tests.support.waiting import eventually
+
+from sixfold.bus import open_bus, reader
+from sixfold.bus.base import Bus, TopicPartition, TopicSpec
+from sixfold.files import credentials
+from sixfold.gateway.app import create_app
+from sixfold.process import Process
+from sixfold_events import cloudevents
+from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.types.git import GitCatalogChanged, GitPushed
+from sixfold_functions.git import routes
+from sixfold_functions.git.capability import capability
+from sixfold_functions.git.settings import GitSettings
+
+TOPIC = TopicSpec(name="git.pushed", partitions=2)
+
+
+async def stuck(records: object) -> None:
+    """In the place of a bus's `publish`: never ends."""
+    await asyncio.Event().wait()
+
+
+@contextlib.asynccontextmanager
+async def serving(data_dir: Path, bus: Bus, *, settings: GitSettings | None = None) -> AsyncIterator[str]:
+    """The gateway's URL while it runs in this process."""
+    listener = socket.create_server(("127.0.0.1", 0))
+    url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+    process = Process(name="gateway", data_dir=data_dir, registry=TypeRegistry([GitPushed, GitCatalogChanged]), bus=bus)
+    credentials.bootstrap(data_dir)
+    (data_dir / "gateway.json").write_text(f'{{"url": "{url}"}}')
+    with mock.patch.object(routes, "GitSettings", return_value=settings or GitSettings()):
+        app = create_app(process, [capability], url)
+    server = uvicorn.Server(uvicorn.Config(app, log_level="warning", timeout_graceful_shutdown=5))
+    task = asyncio.create_task(server.serve([listener]))
+    try:
+        await eventually(lambda: server.started, "the gateway serves")
+        yield url
+    finally:
+        server.should_exit = True
+        await task
+        listener.close()
+
+
+async def pushed(bus: Bus) -> list[tuple[str, GitPushed]]:
+    """Every `git.pushed` in the log with its id, in each repository's order."""
+    registry = TypeRegistry([GitPushed])
+    partitions = [TopicPartition(TOPIC.name, number) for number in range(TOPIC.partitions)]
+    async with bus.assign(partitions) as consumer:
+        batches = reader.read_to_end(consumer, await reader.end_offsets(bus, partitions))
+        records = [record async for batch in batches for record in batch]
+    events = [cast("GitPushed", registry.decode(record.value, record.headers)) for record in records]
+    return [(cloudevents.attributes_of(each.headers).id, event) for each, event in zip(records, events, strict=True)]
+
+
+async def main(data_dir: Path, publish: Any) -> None:
+    async with open_bus(data_dir=data_dir) as bus:
+        await bus.create_topics([TOPIC])
+        with mock.patch.object(bus, "publish", publish or bus.publish):
+            async with serving(data_dir, bus) as url:
+                sys.stdout.write(f"{url}\n")
+                sys.stdout.flush()
+                await asyncio.Event().wait()
+
+
+@contextlib.asynccontextmanager
+async def separate(data_dir: Path, *options: str) -> AsyncIterator[tuple[str, asyncio.subprocess.Process]]:
+    """The gateway as a process of its own: its URL, and the process to kill."""
+    child = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "tests.functions.git.local_server", str(data_dir), *options),
+        stdout=asyncio.subprocess.PIPE,
+        cwd=ROOT,
+    )
+    assert child.stdout is not None
+    try:
+        while not (line := (await child.stdout.readline()).decode()).startswith("http://"):
+            assert line, "the gateway ended before it began"
+        yield line.strip(), child
+    finally:
+        if child.returncode is None:
+            child.kill()
+        await child.communicate()
+
+
+if __name__ == "__main__":
+    asyncio.run(main(Path(sys.argv[1]), stuck if "stuck" in sys.argv else None))

@@ -1,0 +1,152 @@
+"""Packs stream through the gateway, and every side of a call has its limits."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import gzip
+import random
+import re
+from pathlib import Path
+
+import httpx
+import pytest
+from tests.functions.git import local_server
+from tests.functions.git.git_client import Git, GitFailedError
+from tests.support import leftovers
+from tests.support.waiting import eventually
+
+from sixfold.bus.base import Bus
+from sixfold.files import credentials
+from sixfold_functions.git.client import GitRepositories
+from sixfold_functions.git.settings import MIB, GitSettings
+from sixfold_functions.git.transport import pkt_line
+
+BIG_BYTES = 96 * MIB
+pytestmark = pytest.mark.usefixtures("web")
+FETCH = {"Content-Type": "application/x-git-upload-pack-request"}
+PUSH = {"Content-Type": "application/x-git-receive-pack-request"}
+
+
+def peak_bytes(pid: int) -> int:
+    """The most memory that a process ever held."""
+    found = re.search(r"VmHWM:\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text())
+    assert found
+    return int(found[1]) * 1024
+
+
+def serving_git(path: Path) -> list[int]:
+    """Pids of git's programs that serve a repository."""
+    return [pid for pid, words in leftovers.processes_of(path).items() if "--stateless-rpc" in words]
+
+
+def environment_of(pid: int) -> bytes:
+    return Path(f"/proc/{pid}/environ").read_bytes()
+
+
+def objects(path: Path) -> list[Path]:
+    return [*path.glob("objects/pack/*"), *path.glob("objects/tmp*")]
+
+
+def token_of(data_dir: Path) -> str:
+    return credentials.token(data_dir / credentials.FOLDER / credentials.BOOTSTRAP)
+
+
+def request_head(data_dir: Path, service: str, length: int) -> bytes:
+    basic = base64.b64encode(f"sixfold:{token_of(data_dir)}".encode()).decode()
+    return (
+        f"POST /git/web/{service} HTTP/1.1\r\nHost: 127.0.0.1\r\nAuthorization: Basic {basic}\r\n"
+        f"Content-Type: application/x-{service}-request\r\nContent-Length: {length}\r\n\r\n"
+    ).encode()
+
+
+async def connect(url: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    return await asyncio.open_connection("127.0.0.1", int(re.findall(r":(\d+)", url)[0]))
+
+
+@pytest.mark.slow
+async def test_a_big_pack_streams_through_in_bounded_memory(git: Git, data_dir: Path) -> None:
+    """In a push and in a clone."""
+    async with local_server.separate(data_dir) as (url, child):
+        folder = await git.working_copy("work", f"{url}/git/web")
+        await git("push", "--quiet", "origin", "main", cwd=folder)
+        before = peak_bytes(child.pid)
+        await git("config", "core.compression", "0", cwd=folder)
+        await git.commit(folder, "big", random.Random(6).randbytes(BIG_BYTES))
+        await git("push", "--quiet", "origin", "main", cwd=folder)
+        await git("clone", "--quiet", f"{url}/git/web", "copy")
+        assert (git.home / "copy" / "big").stat().st_size == BIG_BYTES
+        assert peak_bytes(child.pid) - before < 24 * MIB
+
+
+async def test_a_pack_over_the_limit_is_refused(
+    git: Git, data_dir: Path, bus: Bus, web: Path, repositories: GitRepositories
+) -> None:
+    async with local_server.serving(data_dir, bus, settings=GitSettings(pack_bytes_max=2 * MIB)) as url:
+        folder = await git.working_copy("work", f"{url}/git/web")
+        await git.commit(folder, "big", random.Random(6).randbytes(4 * MIB))
+        with pytest.raises(GitFailedError, match=r"exceeds maximum allowed size"):
+            await git("push", "origin", "main", cwd=folder)
+    assert repositories.refs("web") == {}
+    assert objects(web) == []
+
+
+PACKED = {**FETCH, "Content-Encoding": "gzip"}
+HAVE = pkt_line.packet(b"have " + b"a" * 40 + b"\n")
+BOMB = gzip.compress(pkt_line.packet(b"command=fetch") + b"0001" + HAVE * (32 * MIB // len(HAVE)))
+
+
+async def test_a_request_that_is_not_valid_or_too_large_is_refused(data_dir: Path, bus: Bus) -> None:
+    settings = GitSettings(fetch_request_bytes_max=MIB)
+    async with (
+        local_server.serving(data_dir, bus, settings=settings) as url,
+        httpx.AsyncClient(base_url=url, auth=("sixfold", token_of(data_dir)), timeout=30, trust_env=False) as http,
+    ):
+        for service, body, headers, status, reason in (
+            ("upload", BOMB, {**PACKED, "Git-Protocol": "version=2"}, 413, "larger than"),
+            ("upload", gzip.compress(b"0000")[:-4], PACKED, 400, "not valid gzip"),
+            ("upload", b"no gzip at all", PACKED, 400, "not valid gzip"),
+            ("upload", b"x", {**FETCH, "Content-Encoding": "br"}, 415, ""),
+            ("upload", b"0000", {}, 415, ""),
+            ("receive", b"GET / HTTP/1.1", PUSH, 400, "four hex digits"),
+        ):
+            answer = await http.post(f"/git/web/git-{service}-pack", content=body, headers=headers)
+            assert (answer.status_code, reason in answer.text) == (status, True)
+        assert (await http.get("/git/web/info/refs")).status_code == 403
+
+
+async def test_a_client_that_stops_sending_gets_a_timeout(data_dir: Path, bus: Bus, web: Path) -> None:
+    async with local_server.serving(data_dir, bus, settings=GitSettings(idle_timeout_s=0.2)) as url:
+        reader, writer = await connect(url)
+        writer.write(request_head(data_dir, "git-receive-pack", 1000) + b"0000")
+        assert (await asyncio.wait_for(reader.read(1000), 30)).startswith(b"HTTP/1.1 408")
+        writer.close()
+        assert serving_git(web) == []
+
+
+@pytest.mark.parametrize("service", ["git-upload-pack", "git-receive-pack"])
+async def test_a_client_that_disconnects_leaves_no_process(
+    data_dir: Path, url: str, web: Path, repositories: GitRepositories, service: str
+) -> None:
+    """Half a push has moved nothing."""
+    _, writer = await connect(url)
+    command = pkt_line.packet(b"%s %s refs/heads/main\0 report-status" % (b"0" * 40, b"1" * 40)) + pkt_line.FLUSH
+    writer.write(request_head(data_dir, service, 1000) + (b"0032" if service == "git-upload-pack" else command))
+    await eventually(lambda: serving_git(web), "git serves")
+    writer.transport.abort()
+    await eventually(lambda: not serving_git(web), "no git serves any more")
+    assert repositories.refs("web") == {}
+
+
+async def test_no_secret_of_this_process_reaches_gits_programs(
+    data_dir: Path, url: str, web: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret-of-this-process")
+    _, writer = await connect(url)
+    writer.write(request_head(data_dir, "git-upload-pack", 1000))
+    (pid,) = await eventually(lambda: serving_git(web), "git serves")
+    environment = environment_of(pid)
+    assert b"GIT_CONFIG_COUNT" in environment
+    assert b"secret-of-this-process" not in environment
+    writer.transport.abort()
+    await eventually(lambda: not serving_git(web), "no git serves any more")

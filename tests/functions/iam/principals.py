@@ -1,0 +1,86 @@
+"""Users and roles of a running system, made and used with boto3 as people do."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import boto3
+import botocore
+import botocore.config
+import botocore.exceptions
+import pytest
+from tests.functions.kms.local_system import System
+from tests.functions.kms.local_system import document as document
+
+from sixfold_functions.iam.client import Credentials
+
+REGION = "eu-north-1"
+ACCOUNT = "arn:aws:iam::000000000000"
+ALLOW_ALL = {"Effect": "Allow", "Action": "*", "Resource": "*"}
+
+
+def trust(arn: str | Sequence[str], condition: Mapping[str, Any] | None = None, *actions: str) -> str:
+    """A trust policy that lets `arn` in."""
+    statement = {"Effect": "Allow", "Principal": {"AWS": arn}, "Action": list(actions) or "sts:AssumeRole"}
+    return document({**statement, "Condition": condition} if condition else statement)
+
+
+def client(system: System, service: str, found: Credentials | Mapping[str, Any], region: str = REGION) -> Any:
+    """boto3 in the name of these credentials: ours, or as IAM and STS answer them."""
+    if isinstance(found, Credentials):
+        found = {
+            "AccessKeyId": found.access_key_id,
+            "SecretAccessKey": found.secret_access_key,
+            "SessionToken": found.session_token,
+        }
+    return boto3.client(
+        service,
+        endpoint_url=system.url,
+        region_name=region,
+        aws_access_key_id=found["AccessKeyId"],
+        aws_secret_access_key=found["SecretAccessKey"],
+        aws_session_token=found.get("SessionToken"),
+        config=botocore.config.Config(retries={"total_max_attempts": 1}),
+    )
+
+
+def anybody(system: System) -> Any:
+    """STS for who has nothing but a token."""
+    config = botocore.config.Config(signature_version=botocore.UNSIGNED, retries={"total_max_attempts": 1})
+    return boto3.client("sts", endpoint_url=system.url, region_name=REGION, config=config)
+
+
+async def call(bound: Any, **parameters: Any) -> dict[str, Any]:
+    found: dict[str, Any] = await asyncio.to_thread(bound, **parameters)
+    return found
+
+
+async def refused(bound: Any, **parameters: Any) -> tuple[str, int]:
+    with pytest.raises(botocore.exceptions.ClientError) as caught:
+        await call(bound, **parameters)
+    response = caught.value.response
+    return response["Error"]["Code"], response["ResponseMetadata"]["HTTPStatusCode"]
+
+
+async def operator(system: System, service: str = "iam") -> Any:
+    return client(system, service, await system.operator())
+
+
+async def user(system: System, name: str, *statements: Mapping[str, Any]) -> Mapping[str, Any]:
+    iam = await operator(system)
+    await call(iam.create_user, UserName=name)
+    if statements:
+        await call(iam.put_user_policy, UserName=name, PolicyName="own", PolicyDocument=document(*statements))
+    key: Mapping[str, Any] = (await call(iam.create_access_key, UserName=name))["AccessKey"]
+    system.secrets.append(key["SecretAccessKey"].encode())
+    return key
+
+
+async def role(system: System, name: str, trusted: str, *statements: Mapping[str, Any], **more: Any) -> str:
+    iam = await operator(system)
+    made = await call(iam.create_role, RoleName=name, AssumeRolePolicyDocument=trusted, **more)
+    if statements:
+        await call(iam.put_role_policy, RoleName=name, PolicyName="own", PolicyDocument=document(*statements))
+    return str(made["Role"]["Arn"])

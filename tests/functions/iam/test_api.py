@@ -1,0 +1,238 @@
+"""Users, access keys and policies with boto3: AWS's API, its error codes, its pages."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Mapping
+from typing import Any
+
+import pytest
+from tests.functions.iam import principals
+from tests.functions.iam.principals import call, refused
+from tests.functions.kms.local_system import System
+
+DECRYPT = {"Effect": "Allow", "Action": "kms:*", "Resource": "*"}
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+
+
+async def test_a_users_access_key_signs_calls_of_every_service(system: System) -> None:
+    key = await principals.user(system, "alice", DECRYPT)
+    assert key["AccessKeyId"].startswith("AKIA")
+    found = await call(principals.client(system, "sts", key).get_caller_identity)
+    assert found["Arn"] == f"{principals.ACCOUNT}:user/alice"
+    assert found["UserId"].startswith("AIDA")
+    kms = principals.client(system, "kms", key)
+    made = (await call(kms.create_key))["KeyMetadata"]["KeyId"]
+    blob = (await call(kms.encrypt, KeyId=made, Plaintext=b"hello"))["CiphertextBlob"]
+    assert (await call(kms.decrypt, CiphertextBlob=blob))["Plaintext"] == b"hello"
+    record = await system.audited("CreateUser")
+    assert record["eventSource"] == "iam.amazonaws.com"
+    assert record["requestParameters"]["userName"] == "alice"
+    assert not record["readOnly"]
+    identity = (await system.audited("Encrypt"))["userIdentity"]
+    assert (identity["type"], identity["accessKeyId"]) == ("IAMUser", key["AccessKeyId"])
+
+
+async def test_a_secret_is_in_no_topic_and_is_told_once(system: System) -> None:
+    key = await principals.user(system, "alice", DECRYPT)
+    iam = await principals.operator(system)
+    await call(principals.client(system, "sts", key).get_caller_identity)
+    listed = await call(iam.list_access_keys, UserName="alice")
+    assert "SecretAccessKey" not in json.dumps(listed, default=str)
+    await system.audited("CreateAccessKey")
+    await system.audited("GetCallerIdentity")
+    for topic in ("iam.directory", "iam.calls", "kms.audit", "kms.requests"):
+        for record in await system.records(topic):
+            assert key["SecretAccessKey"].encode() not in (record.value or b"")
+
+
+async def test_a_key_that_is_wrong_inactive_or_gone_signs_nothing(system: System) -> None:
+    key = await principals.user(system, "alice", DECRYPT)
+    iam = await principals.operator(system)
+    sts, kms = principals.client(system, "sts", key), principals.client(system, "kms", key)
+    wrong = principals.client(system, "sts", {**key, "SecretAccessKey": key["SecretAccessKey"][::-1]})
+    assert await refused(wrong.get_caller_identity) == ("SignatureDoesNotMatch", 403)
+    unknown = principals.client(system, "sts", {**key, "AccessKeyId": "AKIA" + "A" * 16})
+    assert await refused(unknown.get_caller_identity) == ("InvalidClientTokenId", 403)
+    names = {"UserName": "alice", "AccessKeyId": key["AccessKeyId"]}
+    await call(iam.update_access_key, **names, Status="Inactive")
+    assert (await call(iam.list_access_keys, UserName="alice"))["AccessKeyMetadata"][0]["Status"] == "Inactive"
+    assert await refused(sts.get_caller_identity) == ("InvalidClientTokenId", 403)
+    assert (await refused(kms.list_keys))[0] == "UnrecognizedClientException"
+    await call(iam.update_access_key, **names, Status="Active")
+    assert (await call(sts.get_caller_identity))["Arn"].endswith("user/alice")
+    await call(iam.delete_access_key, **names)
+    assert await refused(sts.get_caller_identity) == ("InvalidClientTokenId", 403)
+    assert await refused(iam.delete_access_key, **names) == ("NoSuchEntity", 404)
+
+
+async def test_a_user_may_what_its_policies_allow_and_nothing_else(system: System) -> None:
+    own = {
+        "Effect": "Allow",
+        "Action": ["iam:*AccessKey*", "iam:GetUser"],
+        "Resource": f"{principals.ACCOUNT}:user/alice",
+    }
+    key = await principals.user(system, "alice", own)
+    iam = principals.client(system, "iam", key)
+    assert (await call(iam.get_user))["User"]["UserName"] == "alice"
+    assert len((await call(iam.list_access_keys))["AccessKeyMetadata"]) == 1
+    assert (await call(iam.create_access_key))["AccessKey"]["UserName"] == "alice"
+    assert await refused(iam.create_user, UserName="mallory") == ("AccessDenied", 403)
+    assert await refused(iam.create_access_key, UserName="bob") == ("AccessDenied", 403)
+    assert (await refused(principals.client(system, "kms", key).list_keys))[0] == "AccessDeniedException"
+    await system.audited("CreateUser", "AccessDenied")
+    await call((await principals.operator(system)).delete_user_policy, UserName="alice", PolicyName="own")
+    system.clock.ahead_s += 1
+    assert await refused(iam.get_user) == ("AccessDenied", 403)
+
+
+async def test_a_user_has_quotas_and_is_deleted_after_all_that_it_has(system: System) -> None:
+    iam = await principals.operator(system)
+    alice, policy = {"UserName": "alice"}, {"UserName": "alice", "PolicyName": "p"}
+    made = (await call(iam.create_user, **alice, Path="/team/", Tags=[{"Key": "team", "Value": "risk"}]))["User"]
+    assert made["Arn"] == f"{principals.ACCOUNT}:user/team/alice"
+    assert (await call(iam.get_user, **alice))["User"]["Tags"] == [{"Key": "team", "Value": "risk"}]
+    assert await refused(iam.create_user, UserName="with space") == ("ValidationError", 400)
+    keys = [(await call(iam.create_access_key, **alice))["AccessKey"]["AccessKeyId"] for _ in range(2)]
+    assert await refused(iam.create_access_key, **alice) == ("LimitExceeded", 409)
+    assert await refused(iam.create_access_key) == ("ValidationError", 400)
+    long = principals.document({**DECRYPT, "Resource": ["arn:aws:kms:local:000000000000:key/" + "x" * 90] * 20})
+    assert await refused(iam.put_user_policy, **policy, PolicyDocument=long) == ("LimitExceeded", 409)
+    await call(iam.put_user_policy, **policy, PolicyDocument=principals.document(DECRYPT))
+    assert (await call(iam.get_user_policy, **policy))["PolicyDocument"]["Statement"] == [DECRYPT]
+    assert (await call(iam.list_user_policies, **alice))["PolicyNames"] == ["p"]
+    assert await refused(iam.delete_user, **alice) == ("DeleteConflict", 409)
+    for key in keys:
+        await call(iam.delete_access_key, **alice, AccessKeyId=key)
+    assert await refused(iam.delete_user, **alice) == ("DeleteConflict", 409)
+    await call(iam.delete_user_policy, **policy)
+    assert await refused(iam.delete_user_policy, **policy) == ("NoSuchEntity", 404)
+    await call(iam.delete_user, **alice)
+    assert await refused(iam.get_user, **alice) == ("NoSuchEntity", 404)
+
+
+async def test_a_denial_that_would_deny_nothing_is_stored_nowhere(system: System) -> None:
+    iam, kms = await principals.operator(system), await principals.operator(system, "kms")
+    sts = principals.client(system, "sts", await principals.user(system, "alice", principals.ALLOW_ALL))
+    role = await principals.role(system, "r", principals.trust(f"{principals.ACCOUNT}:user/alice"))
+    await call(iam.create_group, GroupName="g")
+    good = principals.document({"Effect": "Deny", "Action": "iam:ListUsers", "Resource": "arn:aws:iam::*:user/*"})
+    managed = (await call(iam.create_policy, PolicyName="good", PolicyDocument=good))["Policy"]["Arn"]
+    key = (await call(kms.create_key))["KeyMetadata"]["KeyId"]
+    for action, resource in (("ListUsers", "*"), ("iam:ListUsers", "user/x"), ("iam:ListUsers", "arn:aws:iam:user/*")):
+        statement = {"Effect": "Deny", "Action": action, "Resource": resource}
+        text = principals.document(statement)
+        for store, ask in (
+            (iam.put_user_policy, {"UserName": "alice", "PolicyName": "p", "PolicyDocument": text}),
+            (iam.put_group_policy, {"GroupName": "g", "PolicyName": "p", "PolicyDocument": text}),
+            (iam.put_role_policy, {"RoleName": "r", "PolicyName": "p", "PolicyDocument": text}),
+            (iam.create_policy, {"PolicyName": "p", "PolicyDocument": text}),
+            (iam.create_policy_version, {"PolicyArn": managed, "PolicyDocument": text}),
+            (sts.assume_role, {"RoleArn": role, "RoleSessionName": "session", "Policy": text}),
+        ):
+            assert await refused(store, **ask) == ("MalformedPolicyDocument", 400)
+        of_key = principals.document({**statement, "Principal": "*"}, {**principals.ALLOW_ALL, "Principal": "*"})
+        assert await refused(kms.put_key_policy, KeyId=key, Policy=of_key) == ("MalformedPolicyDocumentException", 400)
+
+
+async def test_only_inline_policies_may_be_of_the_older_version(system: System) -> None:
+    """As in IAM; a document without a version is of the older one."""
+    iam, old = await principals.operator(system), json.dumps({"Statement": DECRYPT})
+    await principals.user(system, "alice")
+    made = await call(iam.create_policy, PolicyName="new", PolicyDocument=principals.document(DECRYPT))
+    await call(iam.put_user_policy, UserName="alice", PolicyName="p", PolicyDocument=old)
+    ask = {"PolicyArn": made["Policy"]["Arn"], "PolicyDocument": old}
+    assert await refused(iam.create_policy_version, **ask) == ("MalformedPolicyDocument", 400)
+
+
+async def test_lists_come_in_pages(system: System) -> None:
+    iam = await principals.operator(system)
+    names = [f"user-{number}" for number in range(7)]
+    for name in names:
+        await call(iam.create_user, UserName=name, Path="/a/" if name != "user-3" else "/b/")
+    paginated = iam.get_paginator("list_users").paginate(PaginationConfig={"PageSize": 3})
+    pages = await asyncio.to_thread(list, paginated)
+    assert [len(page["Users"]) for page in pages] == [3, 3, 1]
+    assert [user["UserName"] for page in pages for user in page["Users"]] == names
+    only = await call(iam.list_users, PathPrefix="/b/")
+    assert [user["UserName"] for user in only["Users"]] == ["user-3"]
+    assert await refused(iam.list_users, Marker="not one of ours!") == ("ValidationError", 400)
+
+
+async def test_policies_and_grants_mean_who_had_the_name_when_they_were_stored(system: System) -> None:
+    iam, kms = await principals.operator(system), await principals.operator(system, "kms")
+    arn = f"{principals.ACCOUNT}:user/alice"
+    first = await principals.user(system, "alice")
+    unique_id = (await call(iam.get_user, UserName="alice"))["User"]["UserId"]
+    role = await principals.role(system, "r", principals.trust(arn))
+    policy = principals.document({**principals.ALLOW_ALL, "Principal": {"AWS": [f"{principals.ACCOUNT}:root", arn]}})
+    named = (await call(kms.create_key, Policy=policy))["KeyMetadata"]["KeyId"]
+    granted = (await call(kms.create_key))["KeyMetadata"]["KeyId"]
+    await call(kms.create_grant, KeyId=granted, GranteePrincipal=arn, Operations=["DescribeKey"])
+
+    async def opened(key: Mapping[str, Any]) -> list[bool]:
+        own_kms, sts = principals.client(system, "kms", key), principals.client(system, "sts", key)
+        asked = [
+            call(own_kms.describe_key, KeyId=named),
+            call(own_kms.describe_key, KeyId=granted),
+            call(sts.assume_role, RoleArn=role, RoleSessionName="session"),
+        ]
+        answers = await asyncio.gather(*asked, return_exceptions=True)
+        return [not isinstance(each, Exception) for each in answers]
+
+    assert await opened(first) == [True, True, True]
+    await call(iam.delete_access_key, UserName="alice", AccessKeyId=first["AccessKeyId"])
+    await call(iam.delete_user, UserName="alice")
+    assert await opened(await principals.user(system, "alice")) == [False, False, False]
+    assert unique_id in (await call(kms.get_key_policy, KeyId=named))["Policy"]
+    assert (await call(kms.list_grants, KeyId=granted))["Grants"][0]["GranteePrincipal"] == unique_id
+    trust = (await call(iam.get_role, RoleName="r"))["Role"]["AssumeRolePolicyDocument"]
+    assert trust["Statement"][0]["Principal"] == {"AWS": unique_id}
+    ask = {"RoleName": "r", "PolicyDocument": principals.trust(f"{principals.ACCOUNT}:user/never")}
+    assert (await refused(iam.update_assume_role_policy, **ask))[0] == "MalformedPolicyDocument"
+
+
+async def test_an_instance_profile_holds_one_role_that_its_maker_may_pass_on(system: System) -> None:
+    iam = await principals.operator(system)
+    service = {"Effect": "Allow", "Principal": {"Service": "ec2.amazonaws.com"}, "Action": "sts:AssumeRole"}
+    for name in ("web", "admin"):
+        await principals.role(system, name, principals.document(service))
+    web = {"InstanceProfileName": "web"}
+    made = await call(iam.create_instance_profile, **web, Path="/apps/", Tags=[{"Key": "a", "Value": "b"}])
+    assert made["InstanceProfile"]["Arn"] == f"{principals.ACCOUNT}:instance-profile/apps/web"
+    assert made["InstanceProfile"]["InstanceProfileId"].startswith("AIPA")
+    assert await refused(iam.create_instance_profile, **web) == ("EntityAlreadyExists", 409)
+    to_instances = {"StringEquals": {"iam:PassedToService": "ec2.amazonaws.com"}}
+    role = f"{principals.ACCOUNT}:role/web"
+    passing = {"Effect": "Allow", "Action": "iam:PassRole", "Resource": role, "Condition": to_instances}
+    adding = {"Effect": "Allow", "Action": "iam:AddRoleToInstanceProfile", "Resource": "*"}
+    alice = principals.client(system, "iam", await principals.user(system, "alice", adding, passing))
+    assert await refused(alice.add_role_to_instance_profile, **web, RoleName="admin") == ("AccessDenied", 403)
+    await call(alice.add_role_to_instance_profile, **web, RoleName="web")
+    assert await refused(iam.add_role_to_instance_profile, **web, RoleName="admin") == ("LimitExceeded", 409)
+    found = (await call(iam.list_instance_profiles_for_role, RoleName="web"))["InstanceProfiles"]
+    assert [each["Roles"][0]["RoleName"] for each in found] == ["web"]
+    assert (await call(iam.list_instance_profiles, PathPrefix="/other/"))["InstanceProfiles"] == []
+    assert await refused(iam.delete_instance_profile, **web) == ("DeleteConflict", 409)
+    assert await refused(iam.delete_role, RoleName="web") == ("DeleteConflict", 409)
+    await call(iam.remove_role_from_instance_profile, **web, RoleName="web")
+    await call(iam.tag_instance_profile, **web, Tags=[{"Key": "A", "Value": "c"}])
+    assert (await call(iam.list_instance_profile_tags, **web))["Tags"] == [{"Key": "A", "Value": "c"}]
+    await call(iam.untag_instance_profile, **web, TagKeys=["a"])
+    assert (await call(iam.get_instance_profile, **web))["InstanceProfile"].get("Tags", []) == []
+    await call(iam.delete_instance_profile, **web)
+
+
+async def test_a_user_of_a_deleted_ones_name_has_nothing_of_it(system: System) -> None:
+    key = await principals.user(system, "alice", DECRYPT)
+    session = (await call(principals.client(system, "sts", key).get_session_token))["Credentials"]
+    kms = principals.client(system, "kms", session)
+    await call(kms.list_keys)
+    iam = await principals.operator(system)
+    await call(iam.delete_access_key, UserName="alice", AccessKeyId=key["AccessKeyId"])
+    await call(iam.delete_user_policy, UserName="alice", PolicyName="own")
+    await call(iam.delete_user, UserName="alice")
+    await principals.user(system, "alice", DECRYPT)
+    system.clock.ahead_s += 1
+    assert (await refused(kms.list_keys))[0] == "AccessDeniedException"

@@ -1,0 +1,210 @@
+"""`sixfold user`, `role`, `issuer` and `policy explain` as they are typed, at a running gateway."""
+
+from __future__ import annotations
+
+import asyncio
+import configparser
+import json
+import stat
+from pathlib import Path
+from typing import Any
+
+import pytest
+from tests.functions.iam import principals
+from tests.functions.iam.principals import ALLOW_ALL, call, refused
+from tests.functions.kms.local_system import System
+from typer.testing import CliRunner, Result
+
+from sixfold.cli.main import app
+from sixfold_functions.iam import client as iam
+from sixfold_functions.iam import development_issuer
+from sixfold_functions.iam.directory import open_directory
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+
+
+async def typed(system: System, *words: str) -> Result:
+    arguments = ["--data-dir", str(system.data_dir), *words]
+    return await asyncio.to_thread(lambda: CliRunner().invoke(app, arguments))
+
+
+async def told(system: System, *words: str) -> Any:
+    result = await typed(system, *words, "--json")
+    assert result.exit_code == 0, result.output
+    lines = result.stdout.splitlines()  # the functions' log goes to the same place here
+    first = next(number for number, line in enumerate(lines) if line[:1] in ("{", "["))
+    return json.JSONDecoder().raw_decode("\n".join(lines[first:]))[0]
+
+
+async def listed(system: System, url: str) -> dict[str, Any]:
+    return next(each for each in await told(system, "issuer", "list") if each["Url"] == url)
+
+
+async def test_a_user_is_made_shown_and_deleted(system: System, tmp_path: Path) -> None:
+    assert (await told(system, "user", "create", "alice"))["Arn"].endswith(":user/alice")
+    path, policy = tmp_path / "credentials", tmp_path / "policy.json"
+    policy.write_text(principals.document(ALLOW_ALL))
+    made = await told(system, "user", "create-key", "alice", "--out", str(path))
+    assert stat.S_IMODE(path.stat().st_mode) == 0o600
+    assert "SecretAccessKey" not in made
+    found = configparser.ConfigParser()
+    found.read(path)
+    key = {"AccessKeyId": made["AccessKeyId"], "SecretAccessKey": found["default"]["aws_secret_access_key"]}
+    sts = principals.client(system, "sts", key)
+    assert (await call(sts.get_caller_identity))["Arn"].endswith(":user/alice")
+    await told(system, "user", "put-policy", "alice", "all", str(policy))
+    assert (await told(system, "user", "policies", "alice")) == [{"PolicyName": "all", "Kind": "inline"}]
+    assert (await told(system, "user", "show-policy", "alice", "all"))["Statement"] == [ALLOW_ALL]
+    shown = await told(system, "user", "show", "alice")
+    assert (shown["Policies"], len(shown["AccessKeys"])) == (["all"], 1)
+    assert (await told(system, "user", "keys", "alice"))[0]["LastService"] == "sts"
+    await told(system, "user", "disable-key", "alice", key["AccessKeyId"])
+    assert (await refused(sts.get_caller_identity))[1] == 403
+    await told(system, "user", "enable-key", "alice", key["AccessKeyId"])
+    again = await typed(system, "user", "create", "alice")
+    assert again.exit_code == 1
+    assert "EntityAlreadyExists: User with name alice already exists." in again.output
+    assert (await typed(system, "user", "delete", "alice")).exit_code == 1
+    iam = await principals.operator(system)
+    await call(iam.create_group, GroupName="team")
+    await call(iam.add_user_to_group, GroupName="team", UserName="alice")
+    await told(system, "user", "delete", "alice", "--force")
+    assert await told(system, "user", "list") == []
+
+
+async def test_a_role_is_made_trusted_anew_and_its_sessions_revoked(system: System, tmp_path: Path) -> None:
+    key = await principals.user(system, "alice")
+    trust, policy = tmp_path / "trust.json", tmp_path / "policy.json"
+    trust.write_text(principals.trust("*"))
+    everybody = await typed(system, "role", "create", "reader", "--trust", str(trust))
+    assert (everybody.exit_code, "trusts everyone" in " ".join(everybody.output.split())) == (1, True)
+    trust.write_text(principals.trust(f"{principals.ACCOUNT}:user/bob"))
+    policy.write_text(principals.document(ALLOW_ALL))
+    await told(system, "user", "create", "bob")
+    made = await told(system, "role", "create", "reader", "--trust", str(trust), "--policy", str(policy))
+    [row] = await told(system, "role", "list")
+    assert (row["Arn"], row["Trusts"]) == (made["Arn"], [f"{principals.ACCOUNT}:user/bob"])
+    assert (await told(system, "role", "show-policy", "reader", "own"))["Statement"] == [ALLOW_ALL]
+    ask = principals.client(system, "sts", key).assume_role
+    names = {"RoleArn": made["Arn"], "RoleSessionName": "batch"}
+    assert (await refused(ask, **names))[0] == "AccessDenied"
+    trust.write_text(principals.trust(f"{principals.ACCOUNT}:user/alice"))
+    await told(system, "role", "trust", "reader", "--trust", str(trust))
+    kms = principals.client(system, "kms", (await call(ask, **names))["Credentials"])
+    assert await call(kms.list_keys)
+    await told(system, "role", "revoke-sessions", "reader")
+    system.clock.ahead_s += 2
+    assert (await refused(kms.list_keys))[0] == "AccessDeniedException"
+    assert await call(principals.client(system, "kms", (await call(ask, **names))["Credentials"]).list_keys)
+    assert (await told(system, "role", "show", "reader"))["Policies"] == ["AWSRevokeOlderSessions", "own"]
+    await told(system, "role", "delete", "reader", "--force")
+    assert await told(system, "role", "list") == []
+
+
+async def test_a_role_for_instances_comes_and_goes_with_its_profile(system: System) -> None:
+    assert (await typed(system, "role", "create", "web")).exit_code == 2
+    await told(system, "role", "create", "web", "--for-instances")
+    iam = await principals.operator(system)
+    found = (await call(iam.get_instance_profile, InstanceProfileName="web"))["InstanceProfile"]
+    assert [each["RoleName"] for each in found["Roles"]] == ["web"]
+    assert (await typed(system, "role", "delete", "web")).exit_code == 1
+    await told(system, "role", "delete", "web", "--force")
+    assert (await call(iam.list_instance_profiles))["InstanceProfiles"] == []
+
+
+async def test_a_role_for_a_pipeline_is_that_pipelines_alone(system: System, tmp_path: Path) -> None:
+    assert (await typed(system, "role", "create", "ship", "--for-instances", "--for-pipeline", "web")).exit_code == 2
+    assert (await typed(system, "role", "create", "ship", "--for-pipeline", "web*")).exit_code == 2
+    policy = tmp_path / "policy.json"
+    policy.write_text(principals.document({"Effect": "Allow", "Action": "CreateDeployment", "Resource": "*"}))
+    wrong = await typed(system, "role", "create", "ship", "--for-pipeline", "web", "--policy", str(policy))
+    assert "expected * or SERVICE:OPERATION" in str(wrong.exception)
+    assert await told(system, "role", "list") == []
+    await told(system, "role", "create", "ship", "--for-pipeline", "web")
+    directory = await (await system.process.resources.get(open_directory)).current()
+    assert iam.session_for_pipeline(directory, "ship", "web", system.clock.now()).role == "ship"
+    with pytest.raises(iam.IamApiError):
+        iam.session_for_pipeline(directory, "ship", "payroll", system.clock.now())
+
+
+async def test_an_issuer_is_registered_by_its_url(system: System, tmp_path: Path) -> None:
+    url = "https://login.example.com"
+    await told(system, "issuer", "create", url, "--audience", "sixfold")
+    await told(system, "issuer", "add-audience", url, "batch")
+    await told(system, "issuer", "remove-audience", url, "sixfold")
+    assert (await told(system, "issuer", "show", url))["ClientIDList"] == ["batch"]
+    assert {"Url": url, "ClientIDList": ["batch"]}.items() <= (await listed(system, url)).items()
+    keys = tmp_path / "jwks.json"
+    keys.write_text(development_issuer.create(tmp_path, "elsewhere"))
+    await told(system, "issuer", "create", url, "--audience", "sixfold", "--jwks", str(keys), "--once")
+    row = await listed(system, url)
+    directory = await (await system.process.resources.get(open_directory)).current()
+    assert (row["ClientIDList"], len(directory.issuers[url].keys.keys)) == (["sixfold"], 1)
+    assert (await told(system, "issuer", "show", url))["Tags"] == [{"Key": "sixfold:once", "Value": "true"}]
+    await told(system, "issuer", "delete", url)
+    assert (await typed(system, "issuer", "show", url)).exit_code == 1
+
+
+async def test_a_decision_about_a_key_is_explained(system: System) -> None:
+    kms = await principals.operator(system, "kms")
+    key = (await call(kms.create_key))["KeyMetadata"]["KeyId"]
+    await call(kms.create_alias, AliasName="alias/payments", TargetKeyId=key)
+    condition = {"StringEquals": {"aws:PrincipalTag/team": "risk"}}
+    decrypt = {"Sid": "Risk", "Effect": "Allow", "Action": "kms:Decrypt", "Resource": "*", "Condition": condition}
+    arn = await principals.role(system, "reader", principals.trust("000000000000"), decrypt)
+    words = ("policy", "explain", "role/reader", "kms:Decrypt", "alias/payments", "--region", principals.REGION)
+    denied = await told(system, *words)
+    assert denied["decision"] == "denied"
+    assert denied["missing_context"] == ["aws:PrincipalTag/team"]
+    [near] = [each for each in denied["statements"] if each["statement"] == "Risk"]
+    assert near["misses"] == [
+        "its condition StringEquals aws:PrincipalTag/team expects risk, but the request has no such key"
+    ]
+    allowed = await told(system, *words, "--tag", "team=risk")
+    assert allowed["decision"] == "allowed"
+    assert allowed["because"].startswith("Risk of identity policy own allows it, and Enable IAM User Permissions")
+    grant = await call(kms.create_grant, KeyId=key, GranteePrincipal=arn, Operations=["Decrypt"])
+    by_grant = await told(system, *words)
+    assert (by_grant["decision"], by_grant["because"]) == ("allowed", f"the grant {grant['GrantId']} allows it")
+    text = (await typed(system, *words, "--tag", "team=other")).stdout
+    assert "expects risk, but the request has other" in " ".join(text.split())
+    unknown = await typed(system, "policy", "explain", "role/nobody", "kms:Decrypt")
+    assert unknown.exit_code == 2
+
+
+async def test_an_explanation_rests_on_what_the_call_would_be(system: System) -> None:
+    kms = await principals.operator(system, "kms")
+    key = (await call(kms.create_key))["KeyMetadata"]["KeyId"]
+    await call(kms.create_alias, AliasName="alias/moved", TargetKeyId=key)
+    algorithm = {"StringEquals": {"kms:EncryptionAlgorithm": "RSAES_OAEP_SHA_256"}}
+    decrypt = {"Effect": "Allow", "Action": "kms:Decrypt", "Resource": "*", "Condition": algorithm}
+    move = {"Effect": "Allow", "Action": "kms:UpdateAlias", "Resource": "*"}
+    keep = {"Sid": "Keep", "Effect": "Deny", "Action": "kms:*", "Resource": "arn:aws:kms:*:*:alias/moved"}
+    await principals.role(system, "mover", principals.trust("000000000000"), decrypt, move, keep)
+
+    async def decided(action: str, resource: str, *more: str) -> str:
+        words = ("policy", "explain", "role/mover", action, resource, "--region", principals.REGION, *more)
+        return str((await told(system, *words))["decision"])
+
+    assert await decided("kms:Decrypt", key) == "denied"
+    assert await decided("kms:Decrypt", key, "--condition", "kms:EncryptionAlgorithm=RSAES_OAEP_SHA_256") == "allowed"
+    assert await decided("kms:UpdateAlias", key) == "allowed"
+    assert await decided("kms:UpdateAlias", "alias/moved") == "denied"
+
+
+async def test_simulations_answer_as_awss_do(system: System) -> None:
+    condition = {"StringEquals": {"aws:RequestTag/team": "risk"}}
+    policy: list[dict[str, Any]] = [
+        {"Effect": "Allow", "Action": "kms:*", "Resource": "*"},
+        {"Effect": "Deny", "Action": "kms:Decrypt", "Resource": "*", "Condition": condition},
+    ]
+    await principals.user(system, "alice", *policy)
+    iam = await principals.operator(system)
+    names = {"PolicySourceArn": f"{principals.ACCOUNT}:user/alice", "ActionNames": ["kms:Decrypt", "iam:GetUser"]}
+    found = (await call(iam.simulate_principal_policy, **names))["EvaluationResults"]
+    assert [each["EvalDecision"] for each in found] == ["allowed", "implicitDeny"]
+    assert found[0]["MatchedStatements"][0]["SourcePolicyId"] == "own"
+    assert found[0]["MissingContextValues"] == ["aws:RequestTag/team"]
+    entry = {"ContextKeyName": "aws:RequestTag/team", "ContextKeyValues": ["risk"], "ContextKeyType": "string"}
+    found = (await call(iam.simulate_principal_policy, **names, ContextEntries=[entry]))["EvaluationResults"]
+    assert found[0]["EvalDecision"] == "explicitDeny"

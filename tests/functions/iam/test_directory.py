@@ -1,0 +1,216 @@
+"""The directory of users and roles, and the keys of issuers."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from tests.functions.iam import jwks_sites, principals
+from tests.functions.iam.principals import ALLOW_ALL, call, refused
+from tests.functions.iam.tokens import TestIssuer
+from tests.functions.kms.local_system import running_system
+from tests.support import buses
+
+from sixfold.testing import ManualClock
+from sixfold_events.types.iam import PolicyChanged, RoleDefined, UserChanged
+from sixfold_functions.iam import authorization
+from sixfold_functions.iam.directory import Directory, InvalidEntryError, policy_arn, role_arn
+from sixfold_functions.iam.errors import IamApiError
+from sixfold_functions.iam.sts import jwks_fetcher, oidc, sessions
+
+
+def role(condition: dict[str, dict[str, str]]) -> RoleDefined:
+    return RoleDefined(
+        entry="role/r",
+        name="r",
+        trust_policy=principals.trust(f"{principals.ACCOUNT}:user/alice"),
+        policies={"permission": principals.document({**ALLOW_ALL, "Condition": condition})},
+        defined_at_ms=1,
+        role_id="AROAR",
+        created_at_ms=1,
+    )
+
+
+def session(kind: str = sessions.ROLE, *, role: str = "r", name: str = "s", **more: Any) -> sessions.Session:
+    return sessions.Session(
+        access_key_id="ASIA", kind=kind, role=role, name=name, issued_at_s=0, expires_at_s=1, **more
+    )
+
+
+def test_a_definition_that_cannot_be_read_leaves_no_older_one_in_force() -> None:
+    """A role that somebody wrote past the checks permits nothing, not what it permitted before."""
+    directory = Directory()
+    directory.apply(role({}))
+    assert "r" in directory.roles
+    with pytest.raises(InvalidEntryError, match="unknown"):
+        directory.apply(role({"StringEquals": {"no:such": "key"}}))
+    assert "r" not in directory.roles
+    directory.apply(role({}))
+    assert "r" in directory.roles
+
+
+def test_a_call_does_not_say_who_makes_it() -> None:
+    directory, admin = Directory(), role_arn("admin")
+    directory.apply(role({"StringEquals": {"aws:PrincipalArn": admin}}))
+    said = {"aws:PrincipalArn": (admin,)}
+    assert not authorization.permits(directory, session(), "kms:Decrypt", "*", said, 0).allowed
+    assert authorization.permits(directory, session(), "kms:Decrypt", "*", said, 0, supposing=True).allowed
+
+
+@pytest.mark.parametrize("older", [session(role="gone"), session(principal_id="AROAOLD")], ids=["gone", "made again"])
+def test_a_session_ends_with_its_role_whatever_else_allows_it(older: sessions.Session) -> None:
+    """A key's policy or a grant may still name the role."""
+    directory = Directory()
+    directory.apply(role({}))
+    assert authorization.permits(directory, older, "kms:Decrypt", "*", {}, 0).denied
+
+
+@pytest.mark.parametrize(("kind", "final"), [(sessions.USER, False), (sessions.FEDERATED, True)])
+def test_past_a_users_boundary_a_key_may_let_in_the_user_alone(kind: str, final: bool) -> None:
+    """Not whom the user let in under another name."""
+    every, looking = principals.document(ALLOW_ALL), principals.document({**ALLOW_ALL, "Action": "kms:List*"})
+    directory, limit = Directory(), policy_arn("limit")
+    made = PolicyChanged(
+        entry="policy/limit",
+        name="limit",
+        policy_id="p",
+        created_at_ms=1,
+        updated_at_ms=1,
+        document=looking,
+        versions={},
+    )
+    directory.apply(made)
+    directory.apply(
+        UserChanged(entry="user/u", name="u", user_id="id", created_at_ms=1, policies={"all": every}, boundary=limit)
+    )
+    name, user = ("u", "") if kind == sessions.USER else ("guest", "u")
+    asked = session(kind, role="", principal_id="id", policies=(every,), name=name, user=user)
+    verdict = authorization.permits(directory, asked, "kms:Decrypt", "*", {}, 0)
+    assert (verdict.allowed, verdict.denied) == (False, final)
+
+
+@pytest.fixture
+async def site() -> AsyncIterator[jwks_sites.Site]:
+    async with jwks_sites.site() as found:
+        yield found
+
+
+async def keys(fetcher: jwks_fetcher.JwksClient, issuer: TestIssuer, key_id: str = "k1") -> list[str | None]:
+    """The ids of the keys that a token of this key id is checked with."""
+    registered = {issuer.url: oidc.Issuer(issuer.url, ("sixfold",), oidc.KeySet(()), fetched=True)}
+    unverified = oidc.Unverified(oidc.Signed("", "ES256", key_id, b""), issuer.url, {})
+    found = await fetcher.with_keys(registered, unverified)
+    return [key.key_id for key in found[issuer.url].keys.keys]
+
+
+async def test_a_provider_without_pinned_keys_opens_roles(site: jwks_sites.Site, tmp_path: Path) -> None:
+    issuer = jwks_sites.issuer_at(site)
+    site.publish([issuer.jwk()])
+    async with running_system(buses.Place("embedded:", tmp_path)) as system:
+        iam, sts = await principals.operator(system), principals.client(system, "sts", await system.operator())
+        made = await call(iam.create_open_id_connect_provider, Url=site.url, ClientIDList=["sixfold"])
+        arn = made["OpenIDConnectProviderArn"]
+        trust = principals.document(
+            {
+                "Effect": "Allow",
+                "Principal": {"Federated": arn},
+                "Action": "sts:AssumeRoleWithWebIdentity",
+                "Condition": {"StringEquals": {f"{site.url}:sub": "alice"}},
+            }
+        )
+        role = await principals.role(system, "r", trust)
+        now_s = int(system.clock.now())
+
+        def asked(by: TestIssuer) -> dict[str, str]:
+            text = by.token(iat=now_s, exp=now_s + 600)
+            return {"RoleArn": role, "RoleSessionName": "batch", "WebIdentityToken": text}
+
+        assert (await call(sts.assume_role_with_web_identity, **asked(issuer)))["Provider"] == site.url
+        newer = jwks_sites.issuer_at(site, "k2")
+        site.publish([newer.jwk()])
+        system.clock.ahead_s += jwks_fetcher.AGAIN_S
+        assert (await call(sts.assume_role_with_web_identity, **asked(newer)))["Provider"] == site.url
+        plain = {"Url": "http://login.example.com", "ClientIDList": ["sixfold"]}
+        assert await refused(iam.create_open_id_connect_provider, **plain) == ("InvalidInput", 400)
+        await call(iam.delete_open_id_connect_provider, OpenIDConnectProviderArn=arn)
+        assert await refused(sts.assume_role_with_web_identity, **asked(newer)) == ("InvalidIdentityToken", 400)
+
+
+async def test_unknown_key_ids_cause_one_fetch_a_minute(site: jwks_sites.Site) -> None:
+    clock, issuer = ManualClock(), jwks_sites.issuer_at(site)
+    site.publish([issuer.jwk()], max_age=100_000)
+    fetcher = jwks_fetcher.JwksClient(clock)
+    await asyncio.gather(*(keys(fetcher, issuer, f"made-up-{number}") for number in range(50)))
+    assert site.asked == [jwks_sites.DISCOVERY, jwks_sites.KEYS]
+    clock.advance(jwks_fetcher.AGAIN_S)
+    await keys(fetcher, issuer)
+    assert len(site.asked) == 2
+    await keys(fetcher, issuer, "made-up")
+    assert len(site.asked) == 4
+    clock.advance(jwks_fetcher.FRESH_S_MAX - 1)
+    await keys(fetcher, issuer)
+    assert len(site.asked) == 4
+    clock.advance(1)
+    await keys(fetcher, issuer)
+    assert len(site.asked) == 6
+
+
+async def test_the_last_good_keys_serve_for_an_hour_while_the_issuer_is_away(site: jwks_sites.Site) -> None:
+    clock, issuer = ManualClock(), jwks_sites.issuer_at(site)
+    site.publish([issuer.jwk()])
+    fetcher = jwks_fetcher.JwksClient(clock)
+    assert await keys(fetcher, issuer) == ["k1"]
+    site.answers.clear()
+    clock.advance(jwks_fetcher.KEPT_S - 1)
+    assert await keys(fetcher, issuer) == ["k1"]
+    clock.advance(1)
+    with pytest.raises(IamApiError, match="IDPCommunicationError"):
+        await keys(fetcher, issuer)
+    site.publish([issuer.jwk()])
+    clock.advance(jwks_fetcher.AGAIN_S)
+    assert await keys(fetcher, issuer) == ["k1"]
+
+
+def redirected(site: jwks_sites.Site, issuer: TestIssuer) -> None:
+    site.answers["/elsewhere"] = site.answers[jwks_sites.KEYS]
+    site.answers[jwks_sites.KEYS] = (302, {"Location": "/elsewhere"}, b"")
+
+
+def answering(body: bytes) -> Callable[[jwks_sites.Site, TestIssuer], None]:
+    return lambda site, _: site.answers.update({jwks_sites.KEYS: (200, {}, body + site.answers[jwks_sites.KEYS][2])})
+
+
+STRANGE: dict[str, Callable[[jwks_sites.Site, TestIssuer], None]] = {
+    "other host": lambda site, issuer: site.publish(
+        [issuer.jwk()], jwks_uri=f"{site.url.replace('127.0.0.1', 'localhost')}{jwks_sites.KEYS}"
+    ),
+    "other issuer": lambda site, issuer: site.publish([issuer.jwk()], issuer="https://login.example.com"),
+    "redirect": redirected,
+    "too large": answering(b" " * jwks_fetcher.BYTES_MAX),
+    "no JSON": answering(b"<html>"),
+    "two keys of one id": lambda site, issuer: site.publish([issuer.jwk(), jwks_sites.issuer_at(site).jwk()]),
+    "a private key": lambda site, issuer: site.publish([{**issuer.jwk(), "d": "AAAA"}]),
+    "no https": lambda _, issuer: setattr(issuer, "url", "http://login.example.com"),
+}
+
+
+@pytest.mark.parametrize("change", STRANGE)
+async def test_keys_that_are_not_the_issuers_own_are_not_taken(site: jwks_sites.Site, change: str) -> None:
+    issuer = jwks_sites.issuer_at(site)
+    site.publish([issuer.jwk()])
+    STRANGE[change](site, issuer)
+    with pytest.raises(IamApiError, match="IDPCommunicationError"):
+        await keys(jwks_fetcher.JwksClient(ManualClock()), issuer)
+    assert "/elsewhere" not in site.asked
+
+
+async def test_keys_of_other_kinds_in_a_fetched_set_are_passed_over(site: jwks_sites.Site) -> None:
+    issuer = jwks_sites.issuer_at(site)
+    others = [{"kty": "EC", "crv": "P-384", "kid": "p384", "x": "AA", "y": "AA"}, {**issuer.jwk(), "alg": "ES384"}]
+    site.publish([*others, {**issuer.jwk(), "x5c": ["AA"], "key_ops": ["verify"]}])
+    assert await keys(jwks_fetcher.JwksClient(ManualClock()), issuer) == ["k1"]
+    assert len(json.loads(site.answers[jwks_sites.KEYS][2])["keys"]) == 3

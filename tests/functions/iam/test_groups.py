@@ -1,0 +1,171 @@
+"""Groups of users, and permissions boundaries, with boto3: AWS's API and what they mean for who may do what."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import pytest
+from tests.functions.iam import principals
+from tests.functions.iam.principals import call, refused
+from tests.functions.kms.local_system import System
+
+KEYS = {"Effect": "Allow", "Action": "kms:*", "Resource": "*"}
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+LOOKING = {"Effect": "Allow", "Action": ["kms:List*", "kms:Describe*"], "Resource": "*"}
+
+
+async def managed(system: System, name: str, *statements: Mapping[str, Any]) -> str:
+    iam = await principals.operator(system)
+    made = await call(iam.create_policy, PolicyName=name, PolicyDocument=principals.document(*statements))
+    return str(made["Policy"]["Arn"])
+
+
+async def test_a_user_may_what_its_groups_allow_as_long_as_it_is_in_them(system: System) -> None:
+    iam = await principals.operator(system)
+    kms = principals.client(system, "kms", await principals.user(system, "alice"))
+    assert (await refused(kms.list_keys))[0] == "AccessDeniedException"
+    await call(iam.create_group, GroupName="developers", Path="/team/")
+    reading = await managed(system, "reading", LOOKING)
+    await call(iam.attach_group_policy, GroupName="developers", PolicyArn=reading)
+    await call(iam.add_user_to_group, GroupName="developers", UserName="alice")
+    system.clock.ahead_s += 1
+    await call(kms.list_keys)
+    assert (await refused(kms.create_key))[0] == "AccessDeniedException"
+    await call(
+        iam.put_group_policy, GroupName="developers", PolicyName="keys", PolicyDocument=principals.document(KEYS)
+    )
+    system.clock.ahead_s += 1
+    await call(kms.create_key)
+    found = await call(iam.list_groups_for_user, UserName="alice")
+    assert [each["Arn"] for each in found["Groups"]] == [f"{principals.ACCOUNT}:group/team/developers"]
+    await call(iam.remove_user_from_group, GroupName="developers", UserName="alice")
+    system.clock.ahead_s += 1
+    assert (await refused(kms.list_keys))[0] == "AccessDeniedException"
+
+
+async def test_a_group_is_deleted_after_all_that_it_has(system: System) -> None:
+    iam = await principals.operator(system)
+    group, user = {"GroupName": "developers"}, {"UserName": "alice"}
+    made = (await call(iam.create_group, **group))["Group"]
+    assert made["GroupId"].startswith("AGPA")
+    assert await refused(iam.add_user_to_group, **group, **user) == ("NoSuchEntity", 404)
+    await call(iam.create_user, **user)
+    for _ in range(2):
+        await call(iam.add_user_to_group, **group, **user)
+    assert await refused(iam.delete_user, **user) == ("DeleteConflict", 409)
+    await call(iam.update_group, **group, NewGroupName="builders", NewPath="/team/")
+    assert await refused(iam.get_group, **group) == ("NoSuchEntity", 404)
+    group = {"GroupName": "builders"}
+    found = await call(iam.get_group, **group)
+    assert (found["Group"]["GroupId"], found["Group"]["Path"]) == (made["GroupId"], "/team/")
+    assert [each["UserName"] for each in found["Users"]] == ["alice"]
+    await call(iam.remove_user_from_group, **group, **user)
+    assert await refused(iam.remove_user_from_group, **group, **user) == ("NoSuchEntity", 404)
+    reading = await managed(system, "reading", LOOKING)
+    await call(iam.attach_group_policy, **group, PolicyArn=reading)
+    of_policy = await call(iam.list_entities_for_policy, PolicyArn=reading)
+    assert [each["GroupName"] for each in of_policy["PolicyGroups"]] == ["builders"]
+    assert await refused(iam.delete_policy, PolicyArn=reading) == ("DeleteConflict", 409)
+    assert await refused(iam.delete_group, **group) == ("DeleteConflict", 409)
+    await call(iam.detach_group_policy, **group, PolicyArn=reading)
+    await call(iam.delete_group, **group)
+    assert (await call(iam.list_groups))["Groups"] == []
+
+
+async def test_a_user_has_no_devices_and_no_certificates(system: System) -> None:
+    """Tools ask for them before they delete a user."""
+    iam, user = await principals.operator(system), {"UserName": "alice"}
+    await call(iam.create_user, **user)
+    for listing, member in (
+        (iam.list_mfa_devices, "MFADevices"),
+        (iam.list_ssh_public_keys, "SSHPublicKeys"),
+        (iam.list_service_specific_credentials, "ServiceSpecificCredentials"),
+        (iam.list_signing_certificates, "Certificates"),
+    ):
+        assert (await call(listing, **user))[member] == []
+    assert (await call(iam.list_virtual_mfa_devices))["VirtualMFADevices"] == []
+
+
+async def test_no_policy_allows_more_than_the_boundary(system: System) -> None:
+    iam = await principals.operator(system)
+    limit = await managed(system, "limit", LOOKING)
+    kms = principals.client(system, "kms", await principals.user(system, "alice", KEYS))
+    await call(kms.create_key)
+    await call(iam.put_user_permissions_boundary, UserName="alice", PermissionsBoundary=limit)
+    system.clock.ahead_s += 1
+    await call(kms.list_keys)
+    assert (await refused(kms.create_key))[0] == "AccessDeniedException"
+    assert await refused(iam.delete_policy, PolicyArn=limit) == ("DeleteConflict", 409)
+    assert (await call(iam.get_policy, PolicyArn=limit))["Policy"]["PermissionsBoundaryUsageCount"] == 1
+    bounded = await call(iam.list_entities_for_policy, PolicyArn=limit, PolicyUsageFilter="PermissionsBoundary")
+    assert [each["UserName"] for each in bounded["PolicyUsers"]] == ["alice"]
+    simulated = await call(
+        iam.simulate_principal_policy,
+        PolicySourceArn=f"{principals.ACCOUNT}:user/alice",
+        ActionNames=["kms:CreateKey", "kms:ListKeys"],
+    )
+    assert [
+        (each["EvalDecision"], each["PermissionsBoundaryDecisionDetail"]["AllowedByPermissionsBoundary"])
+        for each in simulated["EvaluationResults"]
+    ] == [("implicitDeny", False), ("allowed", True)]
+    await call(iam.delete_user_policy, UserName="alice", PolicyName="own")
+    system.clock.ahead_s += 1
+    assert (await refused(kms.list_keys))[0] == "AccessDeniedException"
+    await call(iam.delete_user_permissions_boundary, UserName="alice")
+    await call(iam.delete_policy, PolicyArn=limit)
+
+
+async def test_a_keys_policy_reaches_a_user_past_its_boundary_and_no_role(system: System) -> None:
+    iam = await principals.operator(system)
+    limit = await managed(system, "limit", LOOKING)
+    alice = principals.client(system, "kms", await principals.user(system, "alice"))
+    allow = {"Effect": "Allow", "Action": "sts:AssumeRole", "Resource": "*"}
+    bob = principals.client(system, "sts", await principals.user(system, "bob", allow))
+    trusted = principals.trust(f"{principals.ACCOUNT}:user/bob")
+    await call(iam.create_role, RoleName="app", AssumeRolePolicyDocument=trusted, PermissionsBoundary=limit)
+    assert "PermissionsBoundary" in (await call(iam.get_role, RoleName="app"))["Role"]
+    role = f"{principals.ACCOUNT}:role/app"
+    session = (await call(bob.assume_role, RoleArn=role, RoleSessionName="app"))["Credentials"]
+    app = principals.client(system, "kms", session)
+    await call(iam.put_user_permissions_boundary, UserName="alice", PermissionsBoundary=limit)
+    named = {
+        "Effect": "Allow",
+        "Principal": {"AWS": [f"{principals.ACCOUNT}:user/alice", role]},
+        "Action": "kms:Encrypt",
+    }
+    root = {"Effect": "Allow", "Principal": {"AWS": f"{principals.ACCOUNT}:root"}, "Action": "kms:*"}
+    policy = principals.document({**named, "Resource": "*"}, {**root, "Resource": "*"})
+    made = await call((await principals.operator(system, "kms")).create_key, Policy=policy)
+    key = made["KeyMetadata"]["KeyId"]
+    system.clock.ahead_s += 1
+    await call(alice.encrypt, KeyId=key, Plaintext=b"hello")
+    assert (await refused(app.encrypt, KeyId=key, Plaintext=b"hello"))[0] == "AccessDeniedException"
+    denying = principals.document(LOOKING, {"Effect": "Deny", "Action": "kms:Encrypt", "Resource": "*"})
+    await call(iam.create_policy_version, PolicyArn=limit, PolicyDocument=denying, SetAsDefault=True)
+    system.clock.ahead_s += 1
+    assert (await refused(alice.encrypt, KeyId=key, Plaintext=b"hello"))[0] == "AccessDeniedException"
+
+
+async def test_who_may_make_users_only_within_a_boundary_is_held_to_it(system: System) -> None:
+    limit, other = await managed(system, "limit", LOOKING), await managed(system, "other", KEYS)
+    within = {"StringEquals": {"iam:PermissionsBoundary": limit}}
+    making = {
+        "Effect": "Allow",
+        "Action": ["iam:CreateUser", "iam:PutUserPolicy", "iam:PutUserPermissionsBoundary"],
+        "Resource": "*",
+        "Condition": within,
+    }
+    iam = principals.client(system, "iam", await principals.user(system, "lead", making))
+    assert await refused(iam.create_user, UserName="new") == ("AccessDenied", 403)
+    assert await refused(iam.create_user, UserName="new", PermissionsBoundary=other) == ("AccessDenied", 403)
+    await call(iam.create_user, UserName="new", PermissionsBoundary=limit)
+    policy = {"UserName": "new", "PolicyName": "p", "PolicyDocument": principals.document(KEYS)}
+    await call(iam.put_user_policy, **policy)
+    assert await refused(iam.put_user_policy, **{**policy, "UserName": "lead"}) == ("AccessDenied", 403)
+    boundary = {"UserName": "new", "PermissionsBoundary": other}
+    assert await refused(iam.put_user_permissions_boundary, **boundary) == ("AccessDenied", 403)
+    assert await refused(iam.delete_user_permissions_boundary, UserName="new") == ("AccessDenied", 403)
+    operator = await principals.operator(system)
+    unknown = f"{principals.ACCOUNT}:policy/unknown"
+    assert await refused(operator.create_user, UserName="x", PermissionsBoundary=unknown) == ("NoSuchEntity", 404)

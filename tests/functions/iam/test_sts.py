@@ -1,0 +1,307 @@
+"""The token service over HTTP, with the client that people have: boto3."""
+
+from __future__ import annotations
+
+import datetime
+import hashlib
+import re
+from typing import Any
+
+import botocore.config
+import botocore.exceptions
+import httpx
+import msgspec
+import pytest
+import pytest_asyncio
+from botocore.auth import SigV4QueryAuth
+from botocore.awsrequest import AWSRequest
+from botocore.credentials import Credentials as Signer
+from tests.functions.iam import principals
+from tests.functions.iam.principals import call, refused
+from tests.functions.kms.local_system import ShiftedClock, System
+
+from sixfold import sigv4
+from sixfold.files import credentials as files
+from sixfold_functions.iam import authentication, development_issuer
+from sixfold_functions.iam.client import role_arn
+
+WANTED = {"RoleArn": role_arn("payments"), "RoleSessionName": "batch", "DurationSeconds": 900}
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def system(system: System) -> System:
+    """With a role."""
+    await system.role("payments", [{"Effect": "Allow", "Action": "kms:*", "Resource": "*"}])
+    return system
+
+
+async def test_boto3_assumes_a_role_with_a_web_identity(system: System) -> None:
+    ask = principals.anybody(system).assume_role_with_web_identity
+    found = await call(ask, **WANTED, WebIdentityToken=system.token(team="risk"))
+    assert found["SubjectFromWebIdentityToken"] == "alice@example.com"
+    assert found["Audience"] == "sixfold"
+    assert found["Provider"] == development_issuer.url_of("local")
+    assert found["AssumedRoleUser"]["Arn"].endswith(":assumed-role/payments/batch")
+    told = found["Credentials"]
+    assert told["AccessKeyId"].startswith("ASIA")
+    assert 880 < told["Expiration"].timestamp() - system.clock.now() <= 900
+    assert await call(principals.client(system, "kms", told).list_keys)
+    record = await system.audited("AssumeRoleWithWebIdentity")
+    assert record["responseElements"] == {"credentials": {"accessKeyId": told["AccessKeyId"]}}
+    assert record["userIdentity"]["userName"] == "alice@example.com"
+
+
+async def test_each_refusal_has_awss_code(system: System) -> None:
+    good = {**WANTED, "WebIdentityToken": system.token()}
+    system.clock.ahead_s -= 7200
+    old = system.token()
+    system.clock.ahead_s += 7200
+    refusals: list[tuple[dict[str, Any], tuple[str, int]]] = [
+        ({"WebIdentityToken": "not.a.token"}, ("InvalidIdentityToken", 400)),
+        ({"WebIdentityToken": old}, ("ExpiredTokenException", 400)),
+        ({"WebIdentityToken": system.token("mallory@evil.test")}, ("AccessDenied", 403)),
+        ({"RoleArn": role_arn("nobody")}, ("AccessDenied", 403)),
+        ({"RoleArn": "arn:aws:iam::111111111111:role/x"}, ("ValidationError", 400)),
+        ({"DurationSeconds": 43201}, ("ValidationError", 400)),
+        ({"Policy": principals.document()}, ("MalformedPolicyDocument", 400)),
+    ]
+    for changes, expected in refusals:
+        ask = principals.anybody(system).assume_role_with_web_identity
+        assert await refused(ask, **{**good, **changes}) == expected, changes
+    for code in {expected[0] for _, expected in refusals}:
+        await system.audited("AssumeRoleWithWebIdentity", code)
+
+
+async def post(system: System, **kwargs: Any) -> httpx.Response:
+    async with system.http() as http:
+        return await http.post("/", **kwargs)
+
+
+async def test_any_other_call_without_credentials_is_refused_in_awss_shape(system: System) -> None:
+    for form in ({}, {"Action": "GetCallerIdentity", "Version": "2011-06-15"}, {"Action": "AssumeRole"}):
+        answer = await post(system, data=form)
+        assert answer.status_code == 403
+        assert "<Code>MissingAuthenticationToken</Code>" in answer.text
+    incomplete = {"Authorization": "AWS4-HMAC-SHA256 Credential=AKIA/20260101/us-east-1/kms/aws4_request"}
+    for headers, code in (({}, "MissingAuthenticationTokenException"), (incomplete, "IncompleteSignatureException")):
+        answer = await post(system, json={}, headers={"X-Amz-Target": "TrentService.ListKeys", **headers})
+        assert (answer.status_code, answer.json()["__type"]) == (400, code)
+    answer = await post(system, data={"Action": "GetCallerIdentity"}, headers=incomplete)
+    assert answer.status_code == 400
+    assert "<Code>IncompleteSignature</Code>" in answer.text
+
+
+async def test_a_broken_form_is_refused_and_never_a_crash(system: System) -> None:
+    """Fields that stand twice, bytes that are no form, too much of it."""
+    form = {"Content-Type": "application/x-www-form-urlencoded; charset=utf-8"}
+    for body in (
+        b"Action=AssumeRoleWithWebIdentity&Action=AssumeRole&Version=2011-06-15",
+        b"&&&&",
+        b"Action",
+        b"\xff\xfe",
+        b"a=1&" * 100 + b"a=1",
+        b"Action=" + b"x" * 70_000,
+    ):
+        assert (await post(system, content=body, headers=form)).status_code in (400, 403, 413), body[:50]
+
+
+async def test_the_operators_session_needs_the_bootstrap_credential(system: System) -> None:
+    async with system.http() as http:
+        assert (await http.post("/identity/operator-session")).status_code == 401
+    assert (await system.operator()).access_key_id.startswith("ASIA")
+    await system.audited("GetSessionToken")
+
+
+async def test_s3_clients_are_told_which_services_there_are(system: System) -> None:
+    client = principals.client(system, "s3", await system.assume("payments"))
+    with pytest.raises(botocore.exceptions.ClientError, match="this endpoint serves IAM, KMS, STS, by POST"):
+        await call(client.list_buckets)
+
+
+async def test_a_session_signs_its_calls_and_learns_who_it_is(system: System) -> None:
+    client = principals.client(system, "sts", await system.assume("payments"))
+    found = await call(client.get_caller_identity)
+    assert found["Arn"].endswith(":assumed-role/payments/sixfold")
+    assert found["Account"] == "000000000000"
+    assert re.fullmatch(r"AROA[A-Z2-7]{17}:sixfold", found["UserId"])
+    record = await system.audited("GetCallerIdentity")
+    assert record["userIdentity"] | {"type": "AssumedRole", "principalId": found["Arn"]} == record["userIdentity"]
+    operator = await principals.operator(system, "sts")
+    assert (await call(operator.get_caller_identity))["Arn"] == "arn:aws:iam::000000000000:root"
+
+
+async def test_a_signature_that_is_not_the_sessions_own_is_refused(system: System) -> None:
+    credentials, other = await system.assume("payments"), await system.assume("payments")
+    wrong: list[tuple[dict[str, str], str]] = [
+        ({"secret_access_key": other.secret_access_key}, "SignatureDoesNotMatch"),
+        ({"access_key_id": other.access_key_id}, "InvalidClientTokenId"),
+        ({"session_token": other.session_token}, "InvalidClientTokenId"),
+        ({"session_token": credentials.session_token[:-4]}, "InvalidClientTokenId"),
+        ({"session_token": ""}, "InvalidClientTokenId"),
+        ({"access_key_id": "bootstrap"}, "InvalidClientTokenId"),
+    ]
+    for changes, code in wrong:
+        client = principals.client(system, "sts", msgspec.structs.replace(credentials, **changes))
+        assert (await refused(client.get_caller_identity))[0] == code, changes
+    system.clock.ahead_s += 3601
+    with pytest.raises(sigv4.SignatureError, match="expired") as ended:
+        await authentication.AccessKeyResolver(system.process).sign(
+            credentials.access_key_id, credentials.session_token
+        )
+    assert ended.value.code == "ExpiredTokenException"
+
+
+@pytest.fixture
+def signing_clock(system: System, monkeypatch: pytest.MonkeyPatch) -> ShiftedClock:
+    """The clock of botocore's signatures. It starts with the gateway's time."""
+    clock = ShiftedClock()
+    clock.ahead_s = system.clock.ahead_s
+
+    def now() -> datetime.datetime:
+        return datetime.datetime.fromtimestamp(clock.now(), datetime.UTC).replace(tzinfo=None)
+
+    monkeypatch.setattr("botocore.auth.get_current_datetime", now)
+    return clock
+
+
+def presigned(client: Any, method: str = "GET", operation: str = "get_caller_identity", **about: Any) -> str:
+    return str(client.generate_presigned_url(operation, HttpMethod=method, **about))
+
+
+async def sent(url: str, method: str = "GET", **about: Any) -> tuple[int, str]:
+    """The status of the answer, and the caller's ARN or the error's code and message in it."""
+    async with httpx.AsyncClient(trust_env=False, timeout=30) as http:
+        answer = await http.request(method, url, **about)
+    assert answer.headers["content-type"].startswith("text/xml"), answer.text
+    return answer.status_code, " ".join(re.findall(r"<(?:Arn|Code|Message)>(.*?)</", answer.text))
+
+
+async def test_a_presigned_url_tells_who_signed_it(system: System, signing_clock: ShiftedClock) -> None:
+    key = await principals.user(system, "alice")
+    token = files.token(system.data_dir / files.FOLDER / files.BOOTSTRAP)
+    bootstrap = {"AccessKeyId": "bootstrap", "SecretAccessKey": token}
+    callers = (
+        (principals.client(system, "sts", await system.assume("payments")), ":assumed-role/payments/sixfold"),
+        (principals.client(system, "sts", key), ":user/alice"),
+        (await principals.operator(system, "sts"), ":root"),
+        (principals.client(system, "sts", bootstrap), ":root"),
+    )
+    for client, arn in callers:
+        for method in ("GET", "POST"):
+            status, found = await sent(presigned(client, method), method)
+            assert (status, found.endswith(arn)) == (200, True), found
+    await system.audited("GetCallerIdentity")
+
+
+async def test_a_presigned_url_may_sign_more_headers(system: System, signing_clock: ShiftedClock) -> None:
+    """Tokens for Kubernetes name their cluster so."""
+    client = principals.client(system, "sts", await system.assume("payments"))
+    client.meta.events.register(
+        "before-sign.sts.GetCallerIdentity", lambda request, **_: request.headers.add_header("x-k8s-aws-id", "blue")
+    )
+    url = presigned(client, ExpiresIn=60)
+    assert (await sent(url, headers={"x-k8s-aws-id": "blue"}))[0] == 200
+    for headers in ({"x-k8s-aws-id": "green"}, {}, {"x-k8s-aws-id": "blue", "x-amz-extra": "1"}):
+        status, why = await sent(url, headers=headers)
+        assert (status, why.split()[0]) == (403, "SignatureDoesNotMatch"), headers
+
+
+async def test_a_presigned_url_is_valid_for_15_minutes(system: System, signing_clock: ShiftedClock) -> None:
+    """Whatever it says itself, as at AWS."""
+    client, now_s = await principals.operator(system, "sts"), system.clock.ahead_s
+    for expires_s, age_s, status in ((60, 870, 200), (3600, 902, 403), (60, -200, 200), (60, -330, 403)):
+        signing_clock.ahead_s = now_s - age_s
+        found = await sent(presigned(client, ExpiresIn=expires_s))
+        assert found[0] == status, (expires_s, age_s, found)
+        assert status == 200 or found[1].startswith("SignatureDoesNotMatch invalid request signature: the URL is valid")
+
+
+async def test_a_changed_presigned_url_is_refused(system: System, signing_clock: ShiftedClock) -> None:
+    """Nothing of the URL is in the answer, as its session token is a secret."""
+    session, other = await system.assume("payments"), await system.assume("payments")
+
+    def signed_by(**changes: str) -> Any:
+        return principals.client(system, "sts", msgspec.structs.replace(session, **changes))
+
+    url = presigned(signed_by())
+    mismatch = "SignatureDoesNotMatch"
+    without_token = {"AccessKeyId": session.access_key_id, "SecretAccessKey": session.secret_access_key}
+    wrong: list[tuple[str, dict[str, Any], int, str]] = [
+        (url.replace("127.0.0.1", "localhost"), {}, 403, mismatch),
+        (url + "&More=1", {}, 403, mismatch),
+        (url.replace("Expires=3600", "Expires=3601"), {}, 403, mismatch),
+        (url.replace("Expires=3600", "Expires=-1"), {}, 403, mismatch),
+        (url.replace("eu-north-1", "us-east-1"), {}, 403, mismatch),
+        (url.replace("Action=GetCallerIdentity", "Action=GetSessionToken"), {}, 403, mismatch),
+        (url, {"method": "POST"}, 403, mismatch),
+        (presigned(signed_by(), "POST"), {"method": "POST", "content": b"Action=GetSessionToken"}, 403, mismatch),
+        (url, {"headers": {"X-Amz-Security-Token": other.session_token}}, 403, mismatch),
+        (url + "&Action=GetCallerIdentity", {}, 400, "MalformedQueryString"),
+        (url + "&X-Amz-Signature=" + "0" * 64, {}, 400, "MalformedQueryString"),
+        (url + "&X-Amz%2DDate=20260101T000000Z", {}, 400, "MalformedQueryString"),
+        (url.replace("X-Amz-Algorithm=AWS4-HMAC-SHA256", "X-Amz-Algorithm=AWS4"), {}, 400, "IncompleteSignature"),
+        (url.replace("X-Amz-Credential", "Credential"), {}, 400, "IncompleteSignature"),
+        (presigned(signed_by(secret_access_key=other.secret_access_key)), {}, 403, mismatch),
+        (presigned(signed_by(session_token=other.session_token)), {}, 400, "InvalidClientTokenId"),
+        (presigned(principals.client(system, "sts", without_token)), {}, 403, "InvalidClientTokenId"),
+    ]
+    for changed, about, status, code in wrong:
+        found, why = await sent(changed, **about)
+        assert (found, why.split()[0]) == (status, code), (changed, why)
+        assert session.session_token[:40] not in why
+    assert (await sent(url))[0] == 200
+
+
+async def test_a_presigned_url_has_no_body(
+    system: System, signing_clock: ShiftedClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Not even one that was signed."""
+    body = b"Action=GetSessionToken&Version=2011-06-15"
+    client = await principals.operator(system, "sts")
+    for payload in (hashlib.sha256(body).hexdigest(), "UNSIGNED-PAYLOAD"):
+        monkeypatch.setattr(SigV4QueryAuth, "payload", lambda *_, payload=payload: payload)
+        status, why = await sent(presigned(client, "POST"), "POST", content=body)
+        assert (status, why.endswith("must be empty for a presigned URL")) == (403, True), why
+
+
+async def test_a_presigned_url_calls_nothing_but_get_caller_identity(
+    system: System, signing_clock: ShiftedClock
+) -> None:
+    session = await system.operator()
+    for service, operation in (("sts", "get_session_token"), ("iam", "list_users"), ("iam", "get_user")):
+        for method in ("GET", "POST"):
+            status, why = await sent(presigned(principals.client(system, service, session), method, operation), method)
+            assert (status, why.split()[0]) == (403, "AccessDenied")
+            assert "cannot be called by a presigned URL; sign the request's headers" in why
+    await system.audited("GetSessionToken", "AccessDenied")
+    signer = Signer(session.access_key_id, session.secret_access_key, session.session_token)
+    target = {"X-Amz-Target": "TrentService.ListKeys"}
+    for signed_for, headers, code in (("kms", {}, "SignatureDoesNotMatch"), ("kms", target, "AccessDenied")):
+        request = AWSRequest("GET", f"{system.url}/?Action=GetCallerIdentity&Version=2011-06-15", headers=headers)
+        SigV4QueryAuth(signer, signed_for, "eu-north-1").add_auth(request)
+        async with system.http() as http:
+            answer = await http.get(request.url, headers=headers)
+        assert answer.status_code in (400, 403)
+        assert code in answer.text
+    async with system.http() as http:
+        for path in ("/functions", "/identity/operator-session"):
+            query = presigned(principals.client(system, "sts", session)).partition("?")[2]
+            assert (await http.get(f"{path}?{query}")).status_code == 401
+
+
+async def test_a_presigned_url_ends_with_its_access_key_or_session(system: System, signing_clock: ShiftedClock) -> None:
+    key = await principals.user(system, "alice")
+    url = presigned(principals.client(system, "sts", key))
+    assert (await sent(url))[0] == 200
+    iam = await principals.operator(system)
+    await call(iam.update_access_key, UserName="alice", AccessKeyId=key["AccessKeyId"], Status="Inactive")
+    system.clock.ahead_s += 1
+    assert (await sent(url))[1].startswith("InvalidClientTokenId")
+    session = await system.assume("payments", duration_s=900)
+    system.clock.ahead_s += 600
+    signing_clock.ahead_s = system.clock.ahead_s
+    url = presigned(principals.client(system, "sts", session))
+    assert (await sent(url))[0] == 200
+    system.clock.ahead_s += 301
+    assert (await sent(url))[1].startswith("ExpiredToken")

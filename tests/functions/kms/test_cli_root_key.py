@@ -1,0 +1,209 @@
+"""What an operator does with the root key: init, unseal, seal, status, rotate-root; and a system that starts sealed."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from tests.functions.kms.local_system import running_system
+from tests.functions.kms.test_cli import sixfold as sixfold
+from tests.functions.root_key.test_root_key import CHEAP, PASSPHRASE
+from tests.functions.root_key.test_seals import MODULE, PIN
+from tests.functions.root_key.test_seals import softhsm as softhsm
+from tests.runtime.cli.commands import Sixfold
+from tests.support import buses
+from tests.support.waiting import eventually
+
+from sixfold.errors import SixfoldError
+from sixfold_functions.iam.client import Credentials, operator_credentials
+from sixfold_functions.kms.client import KmsError, open_vault
+from sixfold_functions.root_key import root_key, unseal_secrets
+from sixfold_functions.root_key.seals.passphrase import PassphraseSeal
+from sixfold_functions.root_key.seals.pkcs11 import TokenSeal
+from sixfold_functions.root_key.seals.seal import UnsealSecret
+
+CONTEXT = {"topic": "payments"}
+
+
+def secret(folder: Path, name: str, text: str) -> str:
+    path = folder / name
+    path.touch(0o600)
+    path.write_text(text + "\n")
+    return str(path)
+
+
+def test_three_people_open_a_root_key_with_shares_one_after_the_other(sixfold: Sixfold, tmp_path: Path) -> None:
+    """`seal` closes again, and a rotation to a passphrase makes the old shares worthless."""
+    folder, data_dir = tmp_path / "shares", sixfold.data_dir
+    shares = "--seal", "shares", "--needed", "2", "--total", "3", "--shares-dir", str(folder)
+    assert sixfold.json("kms", "init", *shares)["seal"] == "shares"
+    files = sorted(folder.iterdir())
+    assert [path.stat().st_mode & 0o777 for path in files] == [0o600] * 3
+    told = sixfold.json("kms", "unseal", "--share-file", str(files[2]))
+    assert told == {"sealed": True, "given": 1, "needed": 2}
+    status = sixfold.json("kms", "status")["root"]
+    assert (status["seal"], status["sealed"], status["given"], status["needed"]) == ("shares", True, 1, 2)
+    with pytest.raises(root_key.SealedError):
+        root_key.open_root(data_dir)
+    assert not sixfold.json("kms", "unseal", "--share-file", str(files[0]))["sealed"]
+    before = root_key.open_root(data_dir)
+    sixfold.json("kms", "seal")
+    with pytest.raises(root_key.SealedError, match="an operator sealed"):
+        root_key.open_root(data_dir)
+    assert not unseal_secrets.path_of(data_dir).exists()
+    sixfold.json("kms", "unseal", *(word for path in files[:2] for word in ("--share-file", str(path))))
+
+    old = root_key.path_of(data_dir).read_bytes()
+    passphrase = secret(tmp_path, "passphrase", PASSPHRASE)
+    turned = sixfold.json("kms", "rotate-root", "--seal", "passphrase", "--passphrase-file", passphrase)
+    assert (turned["seal"], turned["epoch"]) == ("passphrase", 2)
+    after = root_key.open_root(data_dir)
+    assert (after.id, after.master, after.epochs[1]) == (before.id, before.master, before.epochs[1])
+    assert old != root_key.path_of(data_dir).read_bytes()
+    sixfold.json("kms", "seal")
+    wrong = secret(tmp_path, "wrong", PASSPHRASE + "!")
+    assert "wrong passphrase, or the file was changed" in sixfold.bad(
+        "kms", "unseal", "--passphrase-file", wrong, code=1
+    )
+    assert sixfold.json("kms", "unseal", "--passphrase-file", passphrase)["sealed"] is False
+    unseal_secrets.drop(data_dir)
+
+
+def test_the_root_key_moves_into_a_token_and_out_of_it(sixfold: Sixfold, tmp_path: Path, softhsm: Path) -> None:
+    """The keyset is the same, keys that are left are destroyed."""
+    pin = secret(tmp_path, "pin", PIN)
+    root_key.create(sixfold.data_dir)
+    before = root_key.open_root(sixfold.data_dir)
+    in_token = ("--seal", "pkcs11", "--module", MODULE, "--token", "sixfold", "--pin-file", pin)
+    assert (sixfold.json("kms", "rotate-root", *in_token))["seal"] == "pkcs11"
+    first = root_key.load(sixfold.data_dir).seal
+    assert root_key.open_root(sixfold.data_dir).master == before.master
+    sixfold.json("kms", "rotate-root")
+    second = root_key.load(sixfold.data_dir).seal
+    assert isinstance(first, TokenSeal)
+    assert first.facts() != second.facts()
+    with pytest.raises(root_key.RootKeyError, match="no key with the id"):
+        first.open(UnsealSecret(pin=PIN))
+    unseal_secrets.drop(sixfold.data_dir)
+    with pytest.raises(root_key.SealedError, match="PIN"):
+        root_key.open_root(sixfold.data_dir)
+    assert (sixfold.json("kms", "unseal", "--pin-file", pin))["sealed"] is False
+    assert (sixfold.json("kms", "rotate-root", "--seal", "key-file"))["seal"] == "key-file"
+    assert root_key.open_root(sixfold.data_dir).master == before.master
+    assert not unseal_secrets.path_of(sixfold.data_dir).exists()
+
+
+async def test_a_sealed_system_refuses_until_unsealed_and_credentials_outlive_a_rotation(sixfold: Sixfold) -> None:
+    tmp_path = sixfold.data_dir
+    place = buses.Place("embedded:", tmp_path)
+    root_key.create(tmp_path, seal=PassphraseSeal.new(PASSPHRASE, CHEAP))
+
+    def unseal() -> None:
+        document = root_key.load(tmp_path)
+        document.opened(UnsealSecret(passphrase=PASSPHRASE))
+        unseal_secrets.put(tmp_path, document.seal.held())
+        unseal_secrets.marker_of(tmp_path).unlink(missing_ok=True)
+
+    async with running_system(place) as system:
+        vault = await system.process.resources.get(open_vault)
+        with pytest.raises(root_key.SealedError, match="sixfold kms unseal"):
+            vault.session_keys()
+        async with system.http(operator=True) as http:
+            with pytest.raises(SixfoldError, match="root key"):
+                await operator_credentials(http)
+        stolen = Credentials(access_key_id="ASIA", secret_access_key="x", session_token="x", expires_at_s=2**40)
+        async with system.client(stolen) as client:
+            with pytest.raises(KmsError, match="KMSInternalException: The key service cannot open its root key"):
+                await client.generate_data_key("alias/payments", CONTEXT)
+        unseal()
+        credentials = await system.operator()
+        async with system.client(credentials) as client:
+            await client.create_key(alias="alias/payments")
+            made = await client.generate_data_key("alias/payments", CONTEXT)
+        held = unseal_secrets.held(tmp_path)
+        unseal_secrets.drop(tmp_path)
+        unseal_secrets.marker_of(tmp_path).touch(0o600)
+
+        async def forgotten() -> bool:
+            return isinstance(vault._opened, root_key.SealedError) and vault._held == b""
+
+        await eventually(forgotten, "an idle process has forgotten its keys")
+        with pytest.raises(root_key.SealedError, match="an operator sealed"):
+            vault.domain()
+        unseal()
+        assert unseal_secrets.held(tmp_path) == held
+        passphrase = secret(tmp_path, "new", PASSPHRASE + " staple")
+        rotate = "kms", "rotate-root", "--passphrase-file", passphrase
+        rotated = await asyncio.to_thread(sixfold.json, *rotate)
+        assert rotated["epoch"] == 2
+        assert unseal_secrets.held(tmp_path) != held
+        async with system.client(credentials) as client:
+            assert await client.decrypt(made.ciphertext_blob, CONTEXT) == made.plaintext
+            await client.create_key(alias="alias/later")
+    unseal_secrets.drop(tmp_path)
+
+
+KILLED = """
+import contextlib, io, itertools, os, pathlib, signal, sys
+from sixfold.cli import main
+from sixfold_functions.kms.cli import root_key as _
+from sixfold_functions.root_key import root_key
+def dies_before(call):
+    def called(*arguments, **named):
+        global left
+        left -= 1
+        if not left:
+            os.kill(os.getpid(), signal.SIGKILL)
+        return call(*arguments, **named)
+    return called
+folder = pathlib.Path(sys.argv[1])
+for left in itertools.count(1):
+    child = os.fork()
+    if not child:
+        for name in ("replace", "link", "fsync", "open", "close"):
+            setattr(os, name, dies_before(getattr(os, name)))
+        with contextlib.redirect_stdout(io.StringIO()):
+            main.main(["--data-dir", str(folder), "kms", "rotate-root"])
+        os._exit(0)
+    ended = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    found = root_key.open_root(folder)
+    print(ended, root_key.status(folder).rotated_ms, found.id, found.master.hex(), found.epochs[1].hex(), flush=True)
+    if ended != -signal.SIGKILL:
+        break
+"""
+
+
+def test_a_rotation_that_is_killed_leaves_a_root_key_that_opens(tmp_path: Path) -> None:
+    """SIGKILL before each call that opens, syncs, replaces or closes a file, one rotation for each."""
+    root_key.create(tmp_path)
+    before = root_key.open_root(tmp_path)
+    ran = subprocess.run([sys.executable, "-c", KILLED, str(tmp_path)], capture_output=True, text=True, check=True)
+    *killed, last = [line.split() for line in ran.stdout.splitlines()]
+    assert {tuple(found) for _, _, *found in (*killed, last)} == {
+        (before.id, before.master.hex(), before.epochs[1].hex())
+    }
+    assert len(killed) > 5
+    assert killed[0][1] == "0", "killed before the file was replaced"
+    assert (last[0], last[1] > "0") == ("0", True), "the last one was not killed"
+
+
+def test_what_unseals_is_kept_in_memory_only(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A runtime folder on a disk is refused; a file or folder that others can read, too."""
+    monkeypatch.setattr(unseal_secrets, "MEMORY", frozenset({"no such file system"}))
+    with pytest.raises(root_key.RootKeyError, match="expected a memory file system"):
+        unseal_secrets.put(tmp_path, b"held")
+    monkeypatch.undo()
+    unseal_secrets.put(tmp_path, b"held")
+    path = unseal_secrets.path_of(tmp_path)
+    assert (path.stat().st_mode & 0o777, path.parent.stat().st_mode & 0o777) == (0o600, 0o700)
+    path.chmod(0o644)
+    with pytest.raises(root_key.RootKeyError, match="expected 0600"):
+        unseal_secrets.held(tmp_path)
+    path.chmod(0o600)
+    unseal_secrets.drop(tmp_path)
+    assert unseal_secrets.held(tmp_path) == b""
+    assert os.fsencode(tmp_path) not in os.fsencode(path)

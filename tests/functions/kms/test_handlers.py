@@ -1,0 +1,184 @@
+"""The whole way of a data key, on a real bus with real HTTP: who gets it back, who does not, and what is left behind."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import msgspec
+import pytest
+import pytest_asyncio
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+from tests.functions.kms.local_system import System
+from tests.support import buses
+from tests.support.waiting import eventually
+
+from sixfold import errors
+from sixfold.bus import partitioner
+from sixfold.publisher import Publisher, record_of
+from sixfold_events.types.kms import KeyReplied, KeyRequested
+from sixfold_functions.iam.client import Credentials
+from sixfold_functions.kms import signed_requests, topics
+from sixfold_functions.kms.client import KmsClient, KmsError, NoAnswerError
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+CONTEXT = {"topic": "payments"}
+CLAIMS = {"aws:PrincipalTag/team": "risk", "kms:EncryptionContext:topic": "payments"}
+RISK = {
+    "Effect": "Allow",
+    "Action": ["kms:GenerateDataKey", "kms:Decrypt"],
+    "Resource": "*",
+    "Condition": {"StringEquals": CLAIMS},
+}
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def system(system: System) -> System:
+    await system.role("payments", [RISK])
+    await system.key()
+    return system
+
+
+async def test_the_same_claims_get_a_data_key_and_open_it_again_and_others_do_not(system: System) -> None:
+    async with system.client(await system.assume("payments", team="risk")) as client:
+        key = await client.generate_data_key("alias/payments", CONTEXT)
+    async with system.client(await system.assume("payments", team="risk")) as client:
+        assert await client.decrypt(key.ciphertext_blob, CONTEXT) == key.plaintext
+        assert await client.decrypt(key.ciphertext_blob, CONTEXT, key_id=key.key_id) == key.plaintext
+    assert len(key.plaintext) == 32
+    for name in ("GenerateDataKey", "Decrypt"):
+        record: dict[str, Any] = await system.audited(name)
+        assert record["resources"][0]["ARN"] == key.key_id
+        assert record["requestParameters"]["encryptionContext"] == CONTEXT
+        federation = record["userIdentity"]["sessionContext"]["webIdFederationData"]
+        assert federation["attributes"]["sub"] == "alice@example.com"
+    async with system.client(await system.assume("payments", team="sales")) as client:
+        with pytest.raises(KmsError, match=r"AccessDeniedException: User: .*payments.* is not authorized"):
+            await client.decrypt(key.ciphertext_blob, CONTEXT)
+    record = await system.audited("Decrypt", "AccessDeniedException")
+    assert record["userIdentity"]["type"] == "AssumedRole"
+
+
+async def test_an_expired_or_made_up_session_is_refused_and_audited(system: System) -> None:
+    found = await system.assume("payments", team="risk", duration_s=900)
+    async with system.client(found) as client:
+        await client.generate_data_key("alias/payments", CONTEXT)
+        system.clock.ahead_s = 901
+        with pytest.raises(KmsError, match="ExpiredTokenException"):
+            await client.generate_data_key("alias/payments", CONTEXT)
+        system.clock.ahead_s = 0
+    await system.audited("GenerateDataKey", "ExpiredTokenException")
+    async with system.client(msgspec.structs.replace(found, session_token="A" * 100)) as client:
+        with pytest.raises(KmsError, match="UnrecognizedClientException"):
+            await client.generate_data_key("alias/payments", CONTEXT)
+    record = await system.audited("GenerateDataKey", "UnrecognizedClientException")
+    assert record["userIdentity"]["type"] == "Unknown"
+
+
+async def asked(system: System, found: Credentials) -> list[KeyRequested]:
+    """Requests for a data key in the topic, as whoever reads it sees them."""
+    requests = await system.events(KeyRequested)
+    return [
+        each for each in requests if (each.operation, each.access_key_id) == ("GenerateDataKey", found.access_key_id)
+    ]
+
+
+async def answers(system: System, request: KeyRequested) -> list[KeyReplied]:
+    return [each for each in await system.events(KeyReplied) if each.request_id == request.request_id]
+
+
+async def test_a_replayed_request_returns_nothing_new(system: System) -> None:
+    """Whether as it was, sealed to somebody else, or in a partition whose memory does not know it."""
+    found = await system.assume("payments", team="risk")
+    async with system.client(found) as client:
+        await client.generate_data_key("alias/payments", CONTEXT)
+    [request] = await asked(system, found)
+    before = await answers(system, request)
+    thief = Publisher(system.bus, source="/thief")
+    await thief.publish(request)
+    await system.audited("GenerateDataKey", "ReplayedRequestException")
+    assert await answers(system, request) == before
+    assert len(before) == 1
+
+    own = X25519PrivateKey.generate().public_key().public_bytes_raw()
+    await thief.publish(msgspec.structs.replace(request, recipient=own))
+    record = await system.audited("GenerateDataKey", "InvalidSignatureException")
+    assert record["userIdentity"] == {"type": "Unknown", "accessKeyId": request.access_key_id}
+    elsewhere = (partitioner.partition_for(request.lane.encode(), 3) + 1) % 3
+    await system.bus.publish([record_of(request, source="/thief", clock=system.clock, partition=elsewhere)])
+    await system.audited("GenerateDataKey", "ValidationException")
+
+    async def refused() -> list[KeyReplied]:
+        later = await answers(system, request)
+        return later[1:] if len(later) == 3 else []
+
+    refusals = await eventually(refused, "both refusals are answered") or []
+    assert {each.error_code for each in refusals} == {"InvalidSignatureException", "ValidationException"}
+    assert {each.sealed_plaintext for each in refusals} == {b""}
+
+
+async def test_a_request_is_good_for_five_minutes(system: System) -> None:
+    """Even one that was never answered is refused when it comes too late, or from the future."""
+    async with system.client(await system.assume("payments", team="risk")) as client:
+        for ahead_s in (-301.0, 301.0):
+            request = client._signed("GenerateDataKey", {"KeyId": "alias/payments"}, X25519PrivateKey.generate())
+            system.clock.ahead_s += ahead_s
+            await Publisher(system.bus, source="/late").publish(request)
+            [answer] = await eventually(lambda: answers(system, request), "an answer") or []  # noqa: B023
+            assert answer.error_code == "RequestExpiredException"
+            system.clock.ahead_s -= ahead_s
+
+
+async def test_answers_of_somebody_else_are_never_taken(system: System) -> None:
+    """A forged answer with a data key that the forger knows, sealed to the right recipient, is passed over."""
+    found = await system.assume("payments", team="risk")
+    async with KmsClient(system.bus, found, timeout_s=5) as client:
+        waiting = asyncio.create_task(client.generate_data_key("alias/payments", CONTEXT))
+        [request] = await eventually(lambda: asked(system, found), "a request") or []
+        answer = KeyReplied(
+            request_id=request.request_id,
+            operation=request.operation,
+            answered_at_ms=0,
+            ciphertext_blob=b"of the forger",
+            sealed_plaintext=signed_requests.seal(b"known" * 6 + b"ab", request),
+        )
+        refusal = msgspec.structs.replace(answer, error_code="NotFoundException", sealed_plaintext=b"")
+        await Publisher(system.bus, source="/forger").publish(answer, refusal)
+        key = await waiting
+    assert key.ciphertext_blob != b"of the forger"
+    assert not key.plaintext.startswith(b"known")
+
+
+async def test_an_alias_is_given_once_also_to_keys_that_are_made_at_the_same_time(system: System) -> None:
+    async with system.client(await system.assume("payments", team="risk")) as client:
+        with pytest.raises(KmsError, match="AccessDeniedException"):
+            await client.create_key()
+    async with system.client(await system.operator()) as client:
+        made = await asyncio.gather(*(client.create_key(alias="alias/one") for _ in range(10)), return_exceptions=True)
+        assert sorted(type(each).__name__ for each in made) == ["KmsError"] * 9 + ["str"]
+        [arn] = [each for each in made if isinstance(each, str)]
+        with pytest.raises(KmsError, match=r"AlreadyExistsException.*the new key arn:aws:kms:\S+ has no alias"):
+            await client.create_key(alias="alias/one")
+        assert await client.create_alias("alias/third", arn) == arn
+        with pytest.raises(KmsError, match="Aliases must refer to keys"):
+            await client.create_alias("alias/fourth", "alias/one")
+        assert (await client.generate_data_key("alias/third")).key_id == arn
+    record = await system.audited("CreateKey")
+    assert record["userIdentity"]["type"] == "Root"
+
+
+async def test_no_answer_is_said_clearly(place: buses.Place) -> None:
+    """Without the function there is an error with what to do, not a wait for ever; without topics likewise."""
+    found = Credentials(access_key_id="ASIA", secret_access_key="x", session_token="x", expires_at_s=2**40)
+    async with buses.open_bus(place) as bus:
+        with pytest.raises(errors.UsageError, match="sixfold up"):
+            async with KmsClient(bus, found):
+                pass
+        await bus.create_topics(topics.topics)
+        try:
+            async with KmsClient(bus, found, timeout_s=0.3) as client:
+                with pytest.raises(NoAnswerError, match=r"`kms\.serve` is running"):
+                    await client.generate_data_key("alias/payments")
+        finally:
+            for spec in topics.topics:
+                await bus.delete_topic(spec.name)

@@ -1,0 +1,171 @@
+"""AWS KMS over HTTP, with the client that people have: boto3, unchanged, its signatures checked."""
+
+from __future__ import annotations
+
+import datetime
+import os
+from typing import Any
+
+import botocore.credentials
+import pytest
+from botocore.auth import SigV4Auth
+from botocore.awsrequest import AWSRequest
+from tests.functions.kms.boto_client import operator
+from tests.functions.kms.local_system import System
+from tests.functions.kms.test_import_material import wrapped
+from tests.functions.kms.test_no_plaintext import leaks
+from tests.support.waiting import eventually
+
+CONTEXT = {"topic": "payments"}
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+
+
+async def test_every_call_is_in_the_trail_without_what_it_was_about(system: System) -> None:
+    kms = await operator(system)
+    key = (await kms("create_key"))["KeyMetadata"]["KeyId"]
+    sealed = await kms("encrypt", KeyId=key, Plaintext=b"not for the log", EncryptionContext=CONTEXT)
+    await kms.refused("decrypt", CiphertextBlob=sealed["CiphertextBlob"])
+    record = await system.audited("Encrypt")
+    assert (record["awsRegion"], record["sourceIPAddress"]) == ("eu-north-1", "127.0.0.1")
+    assert record["userIdentity"]["arn"] == "arn:aws:iam::000000000000:root"
+    assert record["requestParameters"]["encryptionContext"] == CONTEXT
+    assert "Boto3" in record["userAgent"]
+    await system.audited("CreateKey")
+    await system.audited("Decrypt", "InvalidCiphertextException")
+    stored = [each for topic in ("kms.audit", "kms.calls", "kms.keys") for each in await system.records(topic)]
+    everything = b"".join(each.value or b"" for each in stored)
+    assert b"not for the log" not in everything
+    assert sealed["CiphertextBlob"] not in everything
+
+
+async def test_keys_of_each_spec_sign_and_verify(system: System) -> None:
+    kms = await operator(system)
+    for spec, algorithm in (
+        ("RSA_2048", "RSASSA_PSS_SHA_256"),
+        ("RSA_2048", "RSASSA_PKCS1_V1_5_SHA_512"),
+        ("ECC_NIST_P256", "ECDSA_SHA_256"),
+        ("ECC_NIST_P384", "ECDSA_SHA_384"),
+        ("ECC_NIST_P521", "ECDSA_SHA_512"),
+        ("ECC_SECG_P256K1", "ECDSA_SHA_256"),
+        ("ECC_NIST_EDWARDS25519", "ED25519_SHA_512"),
+        ("ML_DSA_65", "ML_DSA_SHAKE_256"),
+    ):
+        key = (await kms("create_key", KeySpec=spec, KeyUsage="SIGN_VERIFY"))["KeyMetadata"]
+        assert algorithm in key["SigningAlgorithms"]
+        named = {"KeyId": key["KeyId"], "SigningAlgorithm": algorithm}
+        signature = (await kms("sign", **named, Message=b"pay 5"))["Signature"]
+        assert (await kms("verify", **named, Message=b"pay 5", Signature=signature))["SignatureValid"]
+        assert (await kms("get_public_key", KeyId=key["KeyId"]))["KeySpec"] == spec
+    for bits in (224, 256, 384, 512):
+        key = (await kms("create_key", KeySpec=f"HMAC_{bits}", KeyUsage="GENERATE_VERIFY_MAC"))["KeyMetadata"]
+        named = {"KeyId": key["KeyId"], "MacAlgorithm": f"HMAC_SHA_{bits}"}
+        code = (await kms("generate_mac", **named, Message=b"pay 5"))["Mac"]
+        assert len(code) == bits // 8
+        assert (await kms("verify_mac", **named, Message=b"pay 5", Mac=code))["MacValid"]
+
+
+async def test_two_keys_agree_on_a_secret(system: System) -> None:
+    kms = await operator(system)
+    curve = {"KeySpec": "ECC_NIST_P256", "KeyUsage": "KEY_AGREEMENT"}
+    one, two = [(await kms("create_key", **curve))["KeyMetadata"]["KeyId"] for _ in range(2)]
+    secrets = set()
+    for mine, theirs in ((one, two), (two, one)):
+        public = (await kms("get_public_key", KeyId=theirs))["PublicKey"]
+        found = await kms("derive_shared_secret", KeyId=mine, KeyAgreementAlgorithm="ECDH", PublicKey=public)
+        secrets.add(found["SharedSecret"])
+    assert len(secrets) == 1
+
+
+async def test_a_key_pair_comes_with_its_private_half_encrypted(system: System) -> None:
+    kms = await operator(system)
+    key = (await kms("create_key"))["KeyMetadata"]["KeyId"]
+    for spec in ("RSA_2048", "ECC_NIST_P256"):
+        pair = await kms("generate_data_key_pair", KeyId=key, KeyPairSpec=spec, EncryptionContext=CONTEXT)
+        opened = await kms("decrypt", CiphertextBlob=pair["PrivateKeyCiphertextBlob"], EncryptionContext=CONTEXT)
+        assert opened["Plaintext"] == pair["PrivateKeyPlaintext"]
+
+
+async def test_imported_material_ends_at_its_time_and_is_in_no_topic(system: System) -> None:
+    kms, material, algorithm = await operator(system), os.urandom(32), "RSA_AES_KEY_WRAP_SHA_256"
+    key = {"KeyId": (await kms("create_key", Origin="EXTERNAL"))["KeyMetadata"]["KeyId"]}
+    until = datetime.datetime.fromtimestamp(int(system.clock.now()) + 9 * 86_400, datetime.UTC)
+    given = await kms("get_parameters_for_import", **key, WrappingAlgorithm=algorithm, WrappingKeySpec="RSA_4096")
+    sent = {"ImportToken": given["ImportToken"], "EncryptedKeyMaterial": wrapped(given, algorithm, material)}
+    await kms("import_key_material", **key, **sent, ValidTo=until)
+    assert (await kms("describe_key", **key))["KeyMetadata"]["ValidTo"] == until
+    assert (await system.audited("ImportKeyMaterial"))["requestParameters"]["keyId"] == key["KeyId"]
+    topics = ("kms.requests", "kms.replies", "kms.audit", "kms.keys")
+    records = {topic: b"".join(each.value or b"" for each in await system.records(topic)) for topic in topics}
+    assert leaks([material], records) == []
+
+
+KEY = "the test's own key"
+ENCLAVE = {"Recipient": {"KeyEncryptionAlgorithm": "RSAES_OAEP_SHA_256", "AttestationDocument": b"document"}}
+UNSUPPORTED = "UnsupportedOperationException"
+REFUSED: list[tuple[str, dict[str, Any], str, str]] = [
+    ("describe_key", {"KeyId": "nothing"}, "NotFoundException", "Invalid keyId 'nothing'"),
+    ("describe_key", {"KeyId": "alias/none"}, "NotFoundException", ":000000000000:alias/none is not found."),
+    ("create_key", {"KeySpec": "RSA_2048"}, "ValidationException", "You must specify a KeyUsage value"),
+    ("create_key", {"KeySpec": "SM2", "KeyUsage": "SIGN_VERIFY"}, UNSUPPORTED, "SM2"),
+    ("create_key", {"Policy": '{"Version": "1"}'}, "MalformedPolicyDocumentException", "Version"),
+    ("delete_alias", {"AliasName": "alias/none"}, "NotFoundException", "is not found"),
+    ("generate_data_key", {"KeyId": KEY, "NumberOfBytes": 32, "DryRun": True}, "DryRunOperationException", ""),
+    ("create_custom_key_store", {"CustomKeyStoreName": "x"}, UNSUPPORTED, "there are no custom key stores"),
+    ("describe_custom_key_stores", {}, UNSUPPORTED, "there are no custom key stores"),
+    ("decrypt", {"CiphertextBlob": b"x", **ENCLAVE}, UNSUPPORTED, "Recipient is not supported"),
+    ("enable_key_rotation", {"KeyId": KEY, "RotationPeriodInDays": 2561}, "ValidationException", "equal to 2560"),
+    ("schedule_key_deletion", {"KeyId": KEY, "PendingWindowInDays": 6}, "ValidationException", "between 7 and 30"),
+]
+
+
+async def test_each_mistake_has_awss_error(system: System) -> None:
+    kms = await operator(system)
+    key = (await kms("create_key"))["KeyMetadata"]["KeyId"]
+    for operation, parameters, code, message in REFUSED:
+        given = {name: key if value == KEY else value for name, value in parameters.items()}
+        found = await kms.refused(operation, **given)
+        assert found[0] == code, (operation, found)
+        assert message in found[1], (operation, found)
+
+
+async def test_a_call_that_was_signed_for_another_service_is_refused(system: System) -> None:
+    found = await system.operator()
+    who = botocore.credentials.Credentials(found.access_key_id, found.secret_access_key, found.session_token)
+    json_call = {"X-Amz-Target": "TrentService.ListKeys", "Content-Type": "application/x-amz-json-1.1"}
+    form_call = {"Content-Type": "application/x-www-form-urlencoded"}
+    invoke = "/2015-03-31/functions/none/invocations"
+    for path, headers, body, service, code in (
+        ("/", json_call, b"{}", "kms", "InvalidSignatureException"),
+        ("/", form_call, b"Action=GetCallerIdentity&Version=2011-06-15", "sts", "SignatureDoesNotMatch"),
+        (invoke, {}, b"{}", "lambda", "InvalidSignatureException"),
+    ):
+        for signed_for in (service, "s3"):
+            request = AWSRequest("POST", f"{system.url}{path}", data=body, headers=headers)
+            SigV4Auth(who, signed_for, "eu-north-1").add_auth(request)
+            async with system.http() as http:
+                answer = await http.post(path, content=body, headers=dict(request.headers.items()))
+            told = answer.text + answer.headers.get("x-amzn-errortype", "")
+            assert (code in told and service in told) == (signed_for == "s3"), (service, signed_for, answer.text)
+
+
+async def test_the_last_use_of_a_key_is_the_last_call_that_succeeded_with_it(system: System) -> None:
+    """Whichever way it came; no refusal, no look at the key; and the event is the one in the trail."""
+    kms = await operator(system, "local")
+    key = (await kms("create_key"))["KeyMetadata"]
+    unused = await kms("get_key_last_usage", KeyId=key["KeyId"])
+    assert (unused["KeyLastUsage"], unused["KeyCreationDate"]) == ({}, key["CreationDate"])
+
+    async def told(operation: str) -> dict[str, Any]:
+        last: dict[str, Any] = (await kms("get_key_last_usage", KeyId=key["KeyId"]))["KeyLastUsage"]
+        return last if last.get("Operation") == operation else {}
+
+    sealed = (await kms("encrypt", KeyId=key["KeyId"], Plaintext=b"x"))["CiphertextBlob"]
+    await kms.refused("decrypt", CiphertextBlob=sealed, EncryptionContext={"a": "b"})
+    last = await eventually(lambda: told("Encrypt"), "the use is known") or {}
+    assert last["CloudTrailEventId"] == (await system.audited("Encrypt"))["eventID"]
+    async with system.client(await system.operator()) as client:
+        await client.generate_data_key(key["KeyId"], {})
+    await eventually(lambda: told("GenerateDataKey"), "a use through the log is known")
+    other = (await kms("create_key"))["KeyMetadata"]["KeyId"]
+    await kms("re_encrypt", CiphertextBlob=sealed, DestinationKeyId=other)
+    await eventually(lambda: told("ReEncrypt"), "the key that only opened was used, too")

@@ -1,0 +1,140 @@
+"""`buildspec.yml` is read and run as CodeBuild does it; what cannot be done is refused with its line."""
+
+from __future__ import annotations
+
+import json
+import tarfile
+from io import BytesIO
+from typing import Any
+
+import pytest
+from tests.functions.pipeline.build.machine import Machine
+from tests.support.pages import ROOT, Page
+
+from sixfold.files.yaml_document import DocumentError
+from sixfold_functions.pipeline.build import buildspec, logs
+from sixfold_functions.pipeline.model import Files
+
+BUILD = "version: 0.2\nphases:\n  build:\n    commands: [make]\n"
+
+
+async def test_phases_follow_each_other_as_in_codebuild(machine: Machine) -> None:
+    """Each phase prints its initial, and its `finally` the capital; after them, whether the build is succeeding."""
+    cases = [
+        ("", "", "i1 I1 p1 P1 b1 B1 o1 O1"),
+        ("i", "", "i1 I0"),
+        ("p", "", "i1 I1 p1 P0"),
+        ("P", "", "i1 I1 p1 P1"),
+        ("b", "", "i1 I1 p1 P1 b1 B0 o0 O0"),
+        ("o", "", "i1 I1 p1 P1 b1 B1 o1 O0"),
+        ("b", "ABORT", "i1 I1 p1 P1 b1 B0"),
+        ("i", "CONTINUE", "i1 I0 p0 P0 b0 B0 o0 O0"),
+        ("p", "RETRY-2", "i1 I1 p1 p1 p1 P0"),
+    ]
+    for failing, policy, expected in cases:
+
+        def block(letter: str, failing: str = failing) -> list[str]:
+            return [f"echo {letter}$CODEBUILD_BUILD_SUCCEEDING", *["exit 1", "echo never"] * (letter == failing)]
+
+        phases = {
+            name: {"commands": block(letter), "finally": block(letter.upper()), "on-failure": policy or None}
+            for name, letter in reversed(list(zip(buildspec.PHASES, "ipbo", strict=True)))
+        }
+        text = json.dumps({"version": 0.2, "phases": phases})
+        report, shown = await machine.build(configuration={"BuildspecOverride": text})
+        assert (" ".join(shown.split()), report.status) == (expected, "Failed" if failing else "Succeeded")
+
+
+async def test_the_buildspec_in_the_documentation_works(machine: Machine) -> None:
+    (text,) = [each.text for each in Page(ROOT / "docs/services/builds.md").blocks if "phases:" in each.text]
+    check = "mkdir -p out; echo '<testsuite><testcase/></testsuite>' >out/unit.xml"
+    await machine.push({"buildspec.yml": text, "check.sh": check, "src/app.py": "", "src/tests/test_app.py": ""})
+    report, _ = await machine.build(outputs=("app",))
+    assert report.variables == {"VERSION": "1.4.7"}, report.log_tail
+    assert report.summary.endswith("; tests: 1 passed")
+    assert logs.tests_of(machine.harness.process, report.run)
+    assert report.artifacts["app"].summary.startswith("2 files")
+
+
+async def test_a_buildspec_chooses_shell_variables_and_artifacts(machine: Machine) -> None:
+    text = """\
+version: 0.2
+env: {shell: bash, variables: {A: file, B: file, EMPTY: "", LITERAL: $HOME}}
+phases:
+  install: {runtime-versions: {python: 3.12}}
+  build:
+    on-failure: RETRY
+    commands:
+      - "[[ -e once ]] || { touch once; false; }"
+      - |
+        false
+        echo $A $B $LITERAL $CODEBUILD_BUILD_NUMBER ${CODEBUILD_BUILD_ID%:*}
+      - mkdir -p out1/a out2/b; touch out1/a/x out2/b/y out2/z.map; WHERE=out2
+artifacts:
+  secondary-artifacts:
+    flat: {files: "**/*", base-directory: out*, discard-paths: yes, exclude-paths: ["*.map"]}
+    named: {files: [./b/*], base-directory: $CODEBUILD_SRC_DIR/$WHERE}
+"""
+    await machine.push({"ci/spec.yml": text})
+    variables = json.dumps([{"name": "B", "value": "action"}])
+    configuration = {"BuildspecOverride": "ci/spec.yml", "EnvironmentVariables": variables, "ProjectName": "shop"}
+    report, _ = await machine.build(configuration=configuration, outputs=("flat", "named"))
+    log = await machine.log(report.run)
+    assert "\nfile action $HOME 7 shop\n" in log
+    assert "== ci/spec.yml:4: phases.install.runtime-versions: has no effect" in log
+    for name, expected in {"flat": ["x", "y"], "named": ["b/y"]}.items():
+        packed = await machine.harness.process.objects.get(report.artifacts[name].digest)
+        with tarfile.open(fileobj=BytesIO(packed)) as archive:
+            assert archive.getnames() == expected
+    old = (
+        "version: 0.1\nenvironment_variables: {plaintext: {A: 1}}\nphases: {build: {commands: [A=2; cd /, echo $A *]}}"
+    )
+    assert (await machine.build(configuration={"BuildspecOverride": old}))[1] == "1 README.md ci"
+
+
+async def test_an_action_that_cannot_be_built_says_why(machine: Machine) -> None:
+    (machine.folder / "link.yml").symlink_to("/etc/passwd")
+    await machine.push({"bad.yml": "version: 0.3\nphases: {}"})
+    cases: list[tuple[dict[str, Any], str]] = [
+        ({}, "has no file 'buildspec.yml'"),
+        ({"BuildspecOverride": "link.yml"}, "has no file 'link.yml'"),
+        ({"BuildspecOverride": "bad.yml"}, "bad.yml:1: version: expected 0.2 or 0.1"),
+        ({"BuildspecOverride": BUILD}, "has the output app, but its buildspec has no `artifacts.files`"),
+        ({"PrimarySource": "other"}, "PrimarySource: expected one of the inputs (source)"),
+        ({"Network": "perhaps"}, "configuration Network: expected true or false"),
+        ({"MemoryMb": "1"}, "expected memory_mb from 16 to"),
+        ({"Cache": "a, ../b"}, "cannot cache '../b'"),
+        ({"Image": "--privileged"}, "expected an image as"),
+        ({"Image": "dir:folder"}, "expected an image as"),
+        ({"BatchEnabled": "true"}, "BatchEnabled is not supported"),
+    ]
+    for configuration, expected in cases:
+        report, _ = await machine.build(configuration=configuration, output_artifacts=[Files(name="app")])
+        assert expected in report.summary
+        assert report.error_code == "ConfigurationError"
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("phases: {}", "1: version is missing"),
+        (BUILD + "  test: {}", "5: phases: unknown key 'test'; expected install, pre_build"),
+        (BUILD + "    run-as: root", "5: phases.build.run-as: not supported: a build has one user"),
+        (BUILD + "    on-failure: RETRY-.*timeout", "5: phases.build.on-failure: expected ABORT"),
+        (BUILD + "    finally:\n      - echo a: b", "6: phases.build.finally[0]: expected a command, found keys"),
+        (BUILD + "env:\n  parameter-store: {A: b}", "6: env.parameter-store: not supported: Sixfold has no such"),
+        (BUILD + "env: {variables: {a;b: 1}}", "5: env.variables.a;b: expected a variable's name"),
+        (BUILD + "env: {exported-variables: [AWS_REGION]}", "names that begin with AWS_ are reserved"),
+        (BUILD + "artifacts: {name: a}", "5: artifacts: files is missing"),
+        (
+            BUILD + "reports: {a: {files: [b], file-format: CUCUMBERJSON}}",
+            "5: reports.a.file-format: expected JUNITXML",
+        ),
+        (BUILD + "cache: {paths: [/var/cache/apt/**/*]}", "5: cache.paths[0]: cannot cache"),
+        (BUILD + "cache: {key: a}", "5: cache.key: not supported"),
+    ],
+)
+def test_what_cannot_be_done_is_refused_with_its_line(text: str, expected: str) -> None:
+    with pytest.raises(DocumentError, match=r"^buildspec\.yml:") as refused:
+        buildspec.parse(text.encode())
+    assert expected in str(refused.value)

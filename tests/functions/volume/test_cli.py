@@ -1,0 +1,381 @@
+"""`sixfold volume …` as typed, against a running system: six storage processes, the writer, the supervisor, keys."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import signal
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from tests.functions.volume.simulated_nodes import MARK
+from tests.runtime.cli.commands import Sixfold, eventually, running, until
+
+from sixfold_functions.volume.protocol import placement
+
+pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
+
+
+@pytest.fixture(autouse=True)
+def environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Commands run in this process."""
+    for name in ("SIXFOLD_DATA_DIR", "SIXFOLD_BUS", "SIXFOLD_APP"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+
+
+@pytest.fixture
+def sixfold(tmp_path: Path) -> Iterator[Sixfold]:
+    """The command line, with the volume's part of the system up."""
+    made = Sixfold(tmp_path / "data")
+    words = "up", "--port", "0", "--without", "gateway", "--without", "deploy.agent"
+    with running(made, *words, ready="Sixfold is up"):
+        yield made
+
+
+def test_the_volume_from_the_command_line(sixfold: Sixfold, tmp_path: Path) -> None:
+    _appends_and_reads(sixfold)
+    _follows(sixfold)
+    _many_records(sixfold, tmp_path)
+    _wrong_input_changes_nothing(sixfold, tmp_path)
+    _a_zone_stops(sixfold)
+    _the_quorum_is_lost(sixfold, tmp_path)
+    _all_start_again(sixfold)
+    _backups_are_restored(sixfold, tmp_path)
+    _damage_to_a_backup_is_named(sixfold, tmp_path)
+    _snapshots_are_stored_and_a_lost_volume_comes_back(sixfold, tmp_path)
+
+
+def _appends_and_reads(sixfold: Sixfold) -> None:
+    """In words and as JSON."""
+    said = sixfold.good("volume", "append", "--data", "hello", "--timeout", "60")
+    assert re.fullmatch(r"1 record durable, LSN 1 to 1, in \d+\.\d\d s\n", said)
+    done = sixfold.json("volume", "append", "--file", "-", text="two\nthree\n")
+    assert done.pop("seconds") > 0
+    assert done == {
+        "records": 2,
+        "first_lsn": 2,
+        "last_lsn": 3,
+        "acknowledged": [{"first_record": 1, "last_record": 2, "first_lsn": 2, "last_lsn": 3}],
+        "unknown": [],
+        "skip": 2,
+        "error": "",
+    }
+    eventually(lambda: len(sixfold.json("volume", "read")["records"]) == 3, "all is durable for readers")
+    read = sixfold.json("volume", "read", "--from", "2", "--count", "1", "--copy", "b1")
+    assert read == {"copy": "b1", "records": [{"lsn": 2, "data": "dHdv"}]}
+    words = [line.split() for line in sixfold.good("volume", "read", "--from", "2").splitlines()]
+    assert words[0][:2] == ["from", "copy"]
+    assert words[1:] == [["LSN", "Record"], ["2", "two"], ["3", "three"]]
+    assert "no durable records from LSN 4 on" in sixfold.good("volume", "read", "--from", "4")
+
+
+def _follows(sixfold: Sixfold) -> None:
+    """As a replica sees them; a replica that runs is shown with its lag until it stops."""
+    followed = sixfold.good("volume", "follow", "--from", "2", "--count", "2", "--json")
+    assert [json.loads(line) for line in followed.splitlines()] == [
+        {"lsn": 2, "data": "dHdv"},
+        {"lsn": 3, "data": "dGhyZWU="},
+    ]
+    assert sixfold.good("volume", "follow", "--from", "3", "--count", "1").split() == ["3", "three"]
+    process = sixfold.start("volume", "follow", "--from", "3")
+    try:
+
+        def at() -> list[tuple[int, int]]:
+            return [(each["applied_lsn"], each["lag"]) for each in sixfold.json("volume", "status")["replicas"]]
+
+        eventually(lambda: at() == [(3, 0)], "the replica has caught up")
+        [replica] = sixfold.json("volume", "status")["replicas"]
+        assert f"{replica['replica']}: at LSN 3, level, lag" in sixfold.good("volume", "status")
+    finally:
+        process.send_signal(signal.SIGINT)
+        process.communicate(timeout=60)
+    assert sixfold.json("volume", "status")["replicas"] == []
+
+
+def _many_records(sixfold: Sixfold, tmp_path: Path) -> None:
+    """Far more than a table could show, made up and read back."""
+    assert sixfold.json("volume", "append", "--count", "3000", "--size", "1", "--timeout", "60")["last_lsn"] == 3003
+    eventually(lambda: sixfold.json("volume", "read", "--from", "3003")["records"], "all is durable for readers")
+    lines = sixfold.good("volume", "read", "--from", "4", "--count", "1000000").splitlines()
+    assert [line.split() for line in lines[1:]] == [[str(lsn), "0"] for lsn in range(4, 3004)]
+
+
+def _wrong_input_changes_nothing(sixfold: Sixfold, tmp_path: Path) -> None:
+    """Exit code 2, what was expected, and the volume is as before."""
+    for words, said in (
+        ((), "use one of --data"),
+        (("--data", "x", "--count", "1"), "use one of --data"),
+        (("--file", "-"), "is empty"),
+        (("--file", str(tmp_path / "none")), "cannot read"),
+        (("--data", "x", "--skip", "9"), "--skip 9 skips all 1 records"),
+    ):
+        assert said in sixfold.bad("volume", "append", *words, code=2)
+    assert "'d' is neither a zone nor a copy" in sixfold.bad("volume", "stop", "d", code=2)
+    assert sixfold.json("volume", "status")["durable_lsn"] == 3003
+
+
+def _a_zone_stops(sixfold: Sixfold) -> None:
+    """It is drawn as down, and appends go on."""
+    before = sixfold.json("volume", "status")
+    assert {copy["copy"]: (copy["state"], copy["zone"]) for copy in before["copies"]} == {
+        place.copy: ("up", place.zone) for place in placement.PLACES
+    }
+    assert sixfold.json("volume", "stop", "a") == {"volume.storage.a1": "stopped", "volume.storage.a2": "stopped"}
+    assert sixfold.json("volume", "append", "--data", "without zone a", "--timeout", "60")["last_lsn"] == 3004
+    status = sixfold.json("volume", "status")
+    assert (status["answering"], status["writable"], status["durable_lsn"]) == (4, True, 3004)
+    drawn = sixfold.good("volume", "status").splitlines()
+    assert [title for title in ("zone a", "zone b", "zone c") if title in drawn[1]] == ["zone a", "zone b", "zone c"]
+    names = next(line for line in drawn if "a1" in line)
+    assert names.replace("│", " ").split() == list(placement.COPIES)
+    states = next(line for line in drawn if "down" in line)
+    assert states.replace("│", " ").split() == ["down", "down", "up", "up", "up", "up"]
+    assert "durable to LSN 3004" in (line := next(line for line in drawn if "━━ " in line and "LSN" in line))
+    assert "writes and reads" in line
+
+
+def _the_quorum_is_lost(sixfold: Sixfold, tmp_path: Path) -> None:
+    """Nothing is called unchanged that may be there: exit code 1, who answers, where to go on; as JSON too."""
+    assert sixfold.good("volume", "stop", "b1", "c").split("\n")[0] == "volume.storage.b1: stopped"
+    said = " ".join(sixfold.bad("volume", "append", "--data", "x", "--timeout", "1", code=1).split())
+    assert "1 of 6 copies respond (zone a: none; zone b: b2; zone c: none)" in said
+    assert "sixfold volume start a b1 c" in said
+    assert "it may still become durable" in said
+    failed = sixfold.run("volume", "append", "--count", "900", "--timeout", "1", "--json")
+    assert failed.returncode == 1
+    done = json.loads(failed.stdout)
+    assert (done["records"], done["acknowledged"], done["skip"]) == (0, [], 0)
+    assert done["unknown"][0] == {"first_record": 1, "last_record": 200}
+    assert "1 of 6 copies respond" in done["error"]
+    assert "--skip 0" in failed.stderr
+    assert "no writes: 1 of 6 copies respond" in " ".join(sixfold.good("volume", "status").split())
+    assert sixfold.json("volume", "read", "--from", "3003", "--count", "1")["copy"] == "b2"
+
+
+def _all_start_again(sixfold: Sixfold) -> None:
+    """They catch up by themselves, and a run behind what was acknowledged goes on."""
+    started = sixfold.json("volume", "start", "all")
+    assert started == {f"volume.storage.{copy}": "running" for copy in placement.COPIES}
+    done = sixfold.json("volume", "append", "--file", "-", "--skip", "1", "--timeout", "60", text="one\ntwo\nthree\n")
+    assert (done["records"], done["acknowledged"][0]["first_record"], done["skip"]) == (2, 2, 3)
+
+    def level() -> bool:
+        copies = sixfold.json("volume", "status")["copies"]
+        return all(copy["state"] == "up" and copy["complete_lsn"] >= done["last_lsn"] for copy in copies)
+
+    eventually(level, "all six copies are level")
+
+
+def _backups_are_restored(sixfold: Sixfold, tmp_path: Path) -> None:
+    """A clone has what was acknowledged just now, a volume restored to a moment what was there then."""
+    eventually(lambda: sixfold.json("volume", "backups"), "there is a backup")
+    (listed,) = sixfold.json("volume", "backups")
+    assert (listed["volume"], listed["gap"]) == ("default", False)
+    last_lsn = sixfold.json("volume", "append", "--data", "newest", "--timeout", "60")["last_lsn"]
+    eventually(lambda: sixfold.json("volume", "backups")[0]["last_lsn"] >= last_lsn, "the backup has the newest record")
+    cloned = sixfold.json("volume", "clone", "experiment")
+    assert (cloned["last_lsn"], cloned["shared"]) == (last_lsn, True)
+    (listed,) = sixfold.json("volume", "backups")
+    assert listed["clones"] == ["experiment"]
+    made = sixfold.json("volume", "restore", "yesterday", "--to", listed["earliest"])
+    assert (made["last_lsn"], made["at"], len(made["folders"])) == (1, listed["earliest"], len(placement.COPIES))
+    assert "yesterday already exists" in " ".join(sixfold.bad("volume", "restore", "yesterday", code=1).split())
+    wrong: list[tuple[tuple[str, ...], str]] = [
+        (("restore", "x.g1"), "volume 'x.g1': expected 1 to 64 lower-case letters"),
+        (("restore", "x", "--to", "noon"), "'noon' is not a time; expected for example 2026-11-25T12:00:03Z"),
+        (("restore", "x", "--to", "2026-11-25T12:00:03"), "end it with Z or an offset"),
+        (("clone", "default"), "choose another name for the new one"),
+        (("backups", "--from", "ftp://x/y"), "expected a folder or a URL"),
+        (("serve", "default"), "sixfold up"),
+    ]
+    for words, said in wrong:
+        assert said in " ".join(sixfold.bad("volume", *words, code=2).split())
+    with running(sixfold, "volume", "serve", "experimnet", ready="volume experimnet is running, new and empty"):
+        pass  # a slip of the pen is no restored volume
+    with running(sixfold, "volume", "serve", "experiment", ready="volume experiment is running; use it") as served:
+
+        def readable() -> bool:
+            done = sixfold.run("volume", "read", "--volume", "experiment", "--from", str(last_lsn), "--json")
+            return done.returncode == 0 and len(json.loads(done.stdout)["records"]) == 1
+
+        eventually(readable, "the clone reads its past")
+        mine = sixfold.json("volume", "append", "--volume", "experiment", "--data", "mine", "--timeout", "60")
+        assert mine["first_lsn"] == last_lsn + 1
+    assert served.returncode == 0
+
+
+def _snapshots_are_stored_and_a_lost_volume_comes_back(sixfold: Sixfold, tmp_path: Path) -> None:
+    """A restore begins at the snapshot, under another name and on another machine under its own."""
+    state, got = tmp_path / "state", tmp_path / "got"
+    state.write_bytes(b"the state")
+    sixfold.good("volume", "snapshot", "put", "3", str(state), "--label", "[first]")
+    assert "[first]" in sixfold.good("volume", "snapshot", "list")
+    assert "cannot read" in sixfold.bad("volume", "snapshot", "put", "1", str(got), code=2)
+    assert "already exists" in " ".join(sixfold.bad("volume", "snapshot", "get", "3", str(state), code=2).split())
+    assert "and 1 snapshot are valid" in " ".join(sixfold.good("volume", "verify").split())
+    made = sixfold.json("volume", "restore", "third", "--to-lsn", "3")
+    assert (made["first_lsn"], made["last_lsn"]) == (2, 3)
+    sixfold.good("volume", "snapshot", "get", "3", str(got), "--volume", "third")
+    assert got.read_bytes() == b"the state"
+    shutil.copytree(tmp_path / "data" / "backups", tmp_path / "store")
+    other = Sixfold(tmp_path / "other")
+    assert "volume default is back" in other.good("volume", "restore", "default", "--from", str(tmp_path / "store"))
+    other.good("volume", "snapshot", "delete", "3")
+    assert other.json("volume", "snapshot", "list") == []
+
+
+def _damage_to_a_backup_is_named(sixfold: Sixfold, tmp_path: Path) -> None:
+    """A sound one is the same as in the copies; a flipped bit ends the command with 1 and the object's name."""
+    found = sixfold.json("volume", "verify", "--deep")
+    assert (found["findings"], found["copies"]) == ([], list(placement.COPIES))
+    broken = next(path for path in (tmp_path / "data" / "backups" / "default").glob("redo/*/*") if "#" not in path.name)
+    data = bytearray(broken.read_bytes())
+    data[-3] ^= 1
+    copied = tmp_path / "damaged"
+    shutil.copytree(tmp_path / "data" / "backups", copied)
+    next(copied.glob(f"default/redo/*/{broken.name}")).write_bytes(data)
+    done = sixfold.run("volume", "verify", "--from", str(copied), "--json")
+    assert done.returncode == 1
+    findings = json.loads(done.stdout)["findings"]
+    assert any(broken.name in each["object"] and "CRC-32 does not match" in each["problem"] for each in findings)
+    assert "has no backup of volume nobody" in sixfold.bad("volume", "verify", "--volume", "nobody", code=1)
+
+
+def test_a_volume_that_lost_four_folders_is_deleted_and_comes_back_from_its_backup(tmp_path: Path) -> None:
+    sixfold, up = Sixfold(tmp_path / "data"), ("up", "--port", "0", "--without", "gateway", "--without", "deploy.agent")
+    with running(sixfold, *up, ready="Sixfold is up"):
+        sixfold.good("volume", "append", "--data", "before", "--timeout", "60")
+        eventually(lambda: [each["last_lsn"] for each in sixfold.json("volume", "backups")] == [1], "it is backed up")
+        assert "sixfold down" in sixfold.bad("volume", "delete", "default", "--yes", code=2)
+        with running(sixfold, "volume", "serve", "other", ready="volume other is running"):
+            assert "stop them first" in " ".join(sixfold.bad("volume", "delete", "other", "--yes", code=2).split())
+        assert "add --force" in " ".join(sixfold.bad("volume", "delete", "other", "--yes", code=2).split())
+        assert sixfold.json("volume", "delete", "other", "--yes", "--force") == {"deleted": "other"}
+        assert "there is no volume other" in sixfold.bad("volume", "delete", "other", "--yes", code=2)
+    for copy in placement.COPIES[:4]:
+        shutil.rmtree(tmp_path / "data" / "volume" / "default" / copy)
+    assert sixfold.run("volume", "delete", "default", text="n\n").returncode == 2
+    assert "sixfold volume delete default" in " ".join(sixfold.bad("volume", "restore", "default", code=1).split())
+    sixfold.good("volume", "delete", "default", "--yes")
+    sixfold.good("volume", "restore", "default")
+    with running(sixfold, *up, ready="Sixfold is up"):
+        assert sixfold.json("volume", "append", "--data", "after", "--timeout", "60")["first_lsn"] == 2
+        eventually(lambda: sixfold.json("volume", "backups")[0]["last_lsn"] == 2, "the backup continues")
+        assert "before" in sixfold.good("volume", "read")
+
+
+def test_without_a_running_system_the_commands_say_so(tmp_path: Path) -> None:
+    made = Sixfold(tmp_path / "data")
+    assert "no copy responds; start it: sixfold volume start all" in made.bad("volume", "read", code=1)
+    assert "sixfold up" in made.bad("volume", "stop", "a", code=2)
+    process = made.start("volume", "follow", "--from", "1")
+    try:
+        until(process, "none of the six copies responds")
+    finally:
+        process.send_signal(signal.SIGINT)
+        said, _ = process.communicate(timeout=60)
+    assert "Traceback" not in said
+
+
+class Encrypted(Sixfold):
+    """Whose volume is to be under a key that is not there yet."""
+
+    @property
+    def environment(self) -> dict[str, str]:
+        return {**super().environment, "SIXFOLD_VOLUME_KMS_KEY": "alias/volume"}
+
+
+@pytest.fixture
+def encrypted(tmp_path: Path) -> Iterator[Encrypted]:
+    """The command line, and a system that starts."""
+    made = Encrypted(tmp_path / "data")
+    with running(made, "up", "--port", "0", "--without", "deploy.agent", ready="gateway running"):
+        yield made
+
+
+def told(sixfold: Sixfold, *words: str) -> Any:
+    ran = sixfold.run(*words, "--json")
+    return json.loads(ran.stdout) if ran.returncode == 0 else None
+
+
+def all_answer(sixfold: Sixfold) -> bool:
+    status = told(sixfold, "volume", "status")
+    return status is not None and status["answering"] == len(placement.COPIES)
+
+
+@pytest.mark.timeout(600)
+def test_up_waits_for_its_key_serves_rotates_and_comes_back_after_kill_nine(encrypted: Encrypted) -> None:
+    def lacking() -> bool:
+        log = encrypted.data_dir / "logs" / "volume.storage.a1.log"
+        return log.exists() and "sixfold kms create-key --alias alias/volume" in log.read_text()
+
+    eventually(lacking, "a copy says that its key is not there")
+    eventually(lambda: told(encrypted, "kms", "create-key", "--alias", "alias/volume"), "the key is made")
+    eventually(lambda: all_answer(encrypted), "the copies start by themselves")
+    encrypted.good("volume", "append", "--data", f"{MARK.decode()}-1")
+    rotated = told(encrypted, "volume", "rotate-key", "--reencrypt")
+    assert [each["state"]["left_files"] for each in rotated] == [0] * 6
+    uses = told(encrypted, "volume", "keys")
+    assert [[use["current"] for use in each["state"]["keys"]] for each in uses] == [[True]] * 6
+    system = json.loads((encrypted.data_dir / "system.json").read_text())
+    for killed in ("volume.storage.a1", "volume.backup"):
+        os.kill(system["processes"][killed], signal.SIGKILL)
+    encrypted.good("volume", "append", "--data", f"{MARK.decode()}-2")
+    eventually(lambda: all_answer(encrypted), "the copy that was killed is back")
+
+    def records(copy: str) -> list[Any]:
+        found = told(encrypted, "volume", "read", "--copy", copy)
+        return found["records"] if found is not None else []
+
+    eventually(lambda: len(records("a1")) == 2, "it has what it had, and what was written meanwhile")
+    assert records("a1") == records("b1")
+
+    def backed_up() -> bool:
+        found = told(encrypted, "volume", "backups")
+        return bool(found) and found[0]["last_lsn"] >= 2
+
+    eventually(backed_up, "the backup, that was killed as well, has both records")
+    assert json.loads(encrypted.good("volume", "verify", "--deep", "--json"))["findings"] == []
+    rotated = told(encrypted, "volume", "rotate-backup-key", "--reencrypt")
+    assert (rotated["rewritten"] > 0, rotated["left"]) == (True, [])
+    verified = told(encrypted, "volume", "verify")
+    assert (list(verified["keys"]), verified["findings"]) == ([rotated["data_key"]], [])
+    for verb, new in (("clone", "cloned"), ("restore", "restored")):
+        encrypted.good("volume", verb, new)
+        _serves_its_past(encrypted, new)
+    for path in [*(encrypted.data_dir / "volume").rglob("*"), *(encrypted.data_dir / "backups").rglob("*")]:
+        if path.is_file():
+            assert MARK not in path.read_bytes(), path
+    _refuses_to_be_in_plain(encrypted)
+    assert "current" in encrypted.good("volume", "keys", "a1")
+    assert "expected some of: a, b, c" in encrypted.bad("volume", "rotate-key", "z9", code=2)
+
+
+def _serves_its_past(sixfold: Encrypted, new: str) -> None:
+    """A volume with an encrypted past, under keys of its own."""
+    with running(sixfold, "volume", "serve", new, ready=f"volume {new} is running"):
+
+        def readable() -> bool:
+            found = told(sixfold, "volume", "read", "--volume", new)
+            return found is not None and len(found["records"]) == 2
+
+        eventually(readable, f"{new} has both records")
+        done = told(sixfold, "volume", "append", "--volume", new, "--data", f"{MARK.decode()}-3", "--timeout", "60")
+        assert done["first_lsn"] == 3
+
+
+def _refuses_to_be_in_plain(sixfold: Encrypted) -> None:
+    """Whoever serves it without a key is told; nothing of the past is on the disk then."""
+    for verb, new in (("clone", "plain-clone"), ("restore", "plain")):
+        sixfold.good("volume", verb, new)
+        done = Sixfold(sixfold.data_dir).spawn("volume", "serve", new, timeout_s=120)
+        assert done.returncode == 1, done
+        assert "must be encrypted too; set a key" in " ".join(done.stderr.split()), done
+        for path in (sixfold.data_dir / "volume" / new).rglob("*"):
+            assert not path.is_file() or MARK not in path.read_bytes(), path

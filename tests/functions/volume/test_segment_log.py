@@ -1,0 +1,538 @@
+"""A copy's log: segments on a disk that tears, rots, fills up and fails; its checkpoints, its index, and their repair."""
+
+from __future__ import annotations
+
+import errno
+import os
+import random
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import msgspec
+import pytest
+from tests.functions.volume import simulated_nodes
+from tests.functions.volume.sample_events import batch
+from tests.functions.volume.simulated_nodes import A1, boundaries, payloads, restart
+from tests.simulation import maintenance
+from tests.simulation.decoding import REAL as REGISTRY
+from tests.simulation.life import Life
+from tests.simulation.lossy import Keys, LossyDisk, LossyFile, StillClock
+from tests.simulation.outcomes import Plan
+from tests.simulation.world import World
+from tests.simulation.writer import Writer, settle
+
+from sixfold.bus.base import Record
+from sixfold_functions.volume.disk import (
+    OPEN_MAX,
+    PLENTY_S,
+    Disk,
+    FreeSpace,
+    LogDamagedError,
+    LogFailedError,
+    LogForeignError,
+    LogFullError,
+    OsDisk,
+)
+from sixfold_functions.volume.encryption.keyring import Keyring
+from sixfold_functions.volume.protocol import placement
+from sixfold_functions.volume.storage import frames, index, segment_log, segment_repair
+from sixfold_functions.volume.storage.node import AcknowledgedRecordsLostError, NodeLockedError, StorageNode
+from sixfold_functions.volume.storage.scrub import FILE, Position, Scrub, keep_position, kept_position, repaired_rows
+from sixfold_functions.volume.storage.segment_repair import CorruptRange, NotMendedError
+
+
+@pytest.fixture(params=[False, True], ids=["plain", "encrypted"], autouse=True)
+def encrypted(request: pytest.FixtureRequest) -> None:
+    """Each test with segments in plain and encrypted; one process after the other has the same data keys."""
+    global KEYS, SEGMENT_BYTES
+    KEYS, SEGMENT_BYTES = (Keys(3), 2500) if request.param else (None, 1500)
+
+
+KEYS: Keys | None = None
+SEGMENT_BYTES = 1500
+
+
+def keyring() -> Keyring | None:
+    return KEYS.keyring() if KEYS else None
+
+
+def log(disk: Disk, **given: Any) -> segment_log.SegmentLog:
+    return simulated_nodes.log(disk, keyring(), **{"size": 1 << 20, **given})
+
+
+def kept(disk: Disk) -> list[int]:
+    """Offsets of the entries that a fresh opening finds."""
+    return [entry.offset for _, frame in log(disk).replay() for entry in frame.entries if entry.offset >= 0]
+
+
+def write(to: segment_log.SegmentLog, *offsets: int) -> None:
+    for offset in offsets:
+        to.next_location()
+        to.append([frames.Entry(frames.Kind.BATCH, offset, b"x" * 50)])
+
+
+def opened(disk: Disk, **given: Any) -> segment_log.SegmentLog:
+    made = log(disk, **given)
+    list(made.replay())
+    return made
+
+
+def test_a_torn_tail_is_cut_and_what_is_appended_behind_it_is_kept() -> None:
+    for seed in range(1, 51):
+        disk = LossyDisk()
+        first = opened(disk)
+        write(first, 1, 2)
+        disk.open(disk.segments()[0]).append(frames.encode(4, [frames.Entry(frames.Kind.BATCH, 3, b"y" * 50)])[:seed])
+        second = opened(disk)
+        write(second, 4)
+        disk.lose_power(random.Random(seed))
+        assert kept(disk) == [1, 2, 4]
+
+
+def test_damage_in_the_middle_stops_the_copy_with_a_clear_message() -> None:
+    """A valid frame after an invalid one means that fsynced data changed."""
+    disk = LossyDisk()
+    write(opened(disk), 1, 2, 3)
+    path = disk.segments()[0]
+    disk.damage(path, boundaries(disk.open(path).read_at(0, 1 << 20))[2] + 40)
+    with pytest.raises(LogDamagedError, match=r"expected frame 3 at byte \d+, found damaged bytes.*move .* away"):
+        kept(disk)
+
+
+def test_a_missing_or_foreign_file_is_refused() -> None:
+    disk = LossyDisk()
+    write(opened(disk, size=100), 1, 2, 3)
+    with pytest.raises(LogForeignError, match="belongs to copy a1 of volume default, expected copy b1"):
+        list(log(disk, label="copy b1").replay())
+    disk.lose(disk.segments()[1])
+    with pytest.raises(LogDamagedError, match="a file is missing"):
+        kept(disk)
+
+
+def test_after_a_failed_fsync_nothing_is_written_any_more() -> None:
+    """Nobody knows what the disk holds then."""
+    disk = LossyDisk()
+    made = opened(disk)
+    disk.sync_error = OSError(errno.EIO, "Input/output error")
+    with pytest.raises(LogFailedError, match="cannot write to"):
+        write(made, 1)
+    disk.sync_error = None
+    with pytest.raises(LogFailedError, match="restart the process"):
+        write(made, 2)
+
+
+@pytest.mark.parametrize("failures", [1, 2])
+def test_what_a_failed_sync_left_readable_is_on_the_disk_before_the_next_process_counts_it(failures: int) -> None:
+    """The kernel marks such pages clean, so a mere sync would not write them."""
+    made, writer = world()
+    writer.append()
+    made.deliver_all()
+    writer.append(3)
+    disk = made.disks["a1"]
+    for _ in range(failures):
+        disk.sync_errors = [OSError(errno.EIO, "Input/output error")]
+        if "a1" in made.copies:
+            made.deliver("a1")
+        else:
+            made.start("a1")
+        assert "a1" not in made.copies
+    made.start("a1")
+    made.deliver("a1")
+    assert made.copies["a1"].node.prefix.complete_lsn == 4
+    made.lose_power("a1")
+    made.start("a1")
+    assert made.copies["a1"].node.prefix.complete_lsn == 4
+
+
+def test_a_file_whose_name_was_not_synced_has_it_before_the_next_process_counts_it() -> None:
+    disk = LossyDisk()
+    disk.sync_errors = [None, OSError(errno.EIO, "Input/output error")]
+    with pytest.raises(LogFailedError, match="cannot write to"):
+        opened(disk)
+    again = opened(disk)
+    again.write_tail_again()
+    write(again, 1)
+    disk.lose_power(random.Random(1))
+    assert kept(disk) == [1]
+
+
+def test_a_full_disk_is_named_and_harms_nothing_that_was_kept() -> None:
+    disk = LossyDisk()
+    made = opened(disk)
+    write(made, 1)
+    disk.room_bytes = 30
+    with pytest.raises(LogFullError, match="free some space, then start it again"):
+        write(made, 2)
+    disk.room_bytes = None
+    write(opened(disk), 3)
+    assert kept(disk) == [1, 3]
+
+
+def test_an_index_closes_the_new_file_that_does_not_fit_on_the_disk() -> None:
+    disk = LossyDisk()
+    rows = index.Index(disk, Path("/a1"), label="a1")
+    rows.open()
+    disk.room_bytes = 0
+    with mock.patch.object(LossyFile, "close") as close:
+        assert (rows.let_go(0, 0), close.call_count) == (False, 1)
+    disk.room_bytes, disk.sync_errors = None, [None, OSError(errno.ENOSPC, "the folder is not synced")]
+    with pytest.raises(LogFullError):  # the old file is already replaced
+        rows.let_go(0, 0)
+
+
+@pytest.mark.parametrize(("free_bytes", "later_s"), [(1 << 29, 0.0), (1 << 39, 2 * PLENTY_S)], ids=["little", "plenty"])
+def test_a_copy_notices_that_its_disk_has_filled_up(
+    free_bytes: int, later_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock, free = StillClock(), [0, free_bytes]
+    monkeypatch.setattr("sixfold_functions.volume.disk.room", lambda _: (free.pop(), 1 << 40))
+    space = FreeSpace(Path("a1"), "a1", clock)
+    assert space.takes(batch(1, 1))
+    clock.seconds += later_s
+    assert not space.takes(batch(2, 2))
+
+
+def world() -> tuple[World, Writer]:
+    made = World(5, encrypted=KEYS is not None)
+    writer = Writer(made, "w")
+    settle(made, writer)
+    return made, writer
+
+
+def test_what_is_written_to_a_file_without_a_name_is_not_acknowledged(tmp_path: Path) -> None:
+    made = opened(OsDisk(), folder=tmp_path / "a1")
+    write(made, 1)
+    made.path(1).unlink()
+    with pytest.raises(LogFailedError, match="the file was deleted while it was being written"):
+        write(made, 2)
+    made.close()
+
+
+def test_a_batch_of_records_costs_one_fsync_and_gives_one_acknowledgement() -> None:
+    made, writer = world()
+    for _ in range(7):
+        writer.append()
+    before, said = made.disks["a1"].syncs, len(made.acks)
+    made.deliver("a1")
+    assert made.disks["a1"].syncs == before + 1
+    assert len(made.acks) == said + 1
+    assert made.acks[-1].complete_lsn == 7
+
+
+def test_a_copy_that_lost_its_tail_to_the_disk_does_not_vote() -> None:
+    """Bit rot in the last frame looks like a torn write; the note of what was acknowledged tells them apart."""
+    made, writer = world()
+    writer.append()
+    made.deliver_all()
+    made.copies["a1"].close()
+    disk = made.disks["a1"]
+    disk.damage(disk.segments()[-1], disk.open(disk.segments()[-1]).size() - 3)
+    with pytest.raises(AcknowledgedRecordsLostError, match="ends at LSN 0, but it had acknowledged LSN 1"):
+        made.start("a1")
+
+
+def test_a_folder_belongs_to_one_process() -> None:
+    made, _ = world()
+    with pytest.raises(NodeLockedError, match="another process uses /volume/a1"):
+        made.start("a1")
+
+
+def test_rubbish_in_the_partition_does_not_stop_a_copy() -> None:
+    made, writer = world()
+    for value in (None, b"", b"\0\0\0\0\1rubbish"):
+        made.partitions["a1"].append(
+            Record("volume.redo", 0, len(made.partitions["a1"]), 0, None, value, [("ce_type", b"volume.redo.batch")])
+        )
+    writer.append()
+    made.deliver("a1")
+    assert made.acks[-1].complete_lsn == 1
+
+
+def test_frames_of_every_kind_are_read_back() -> None:
+    entries = [frames.Entry(kind, 7, bytes(range(kind))) for kind in frames.Kind]
+    data = frames.encode(3, entries)
+    frame = frames.decode(data)
+    assert frame is not None
+    assert (frame.sequence, frame.entries, frame.size) == (3, entries, len(data))
+    for position in range(len(data)):
+        damaged = bytearray(data)
+        damaged[position] ^= 1
+        assert frames.decode(bytes(damaged)) is None
+
+
+def grown(appends: int = 300) -> World:
+    return simulated_nodes.grown(appends, encrypted=KEYS is not None, size=SEGMENT_BYTES)
+
+
+def known(world: World, copy: str = "a1") -> tuple[object, list[index.Row], int]:
+    """All that a copy knows, without what differs from start to start and what is only hearsay."""
+    made = world.copies[copy]
+    state = made.node.state()
+    state = msgspec.structs.replace(state, incarnation=0, prefix=msgspec.structs.replace(state.prefix, seen_lsn=0))
+    return (state, made.node.membership), list(made._index.between(1, 1 << 40)), made.position
+
+
+def frames_of(world: World, number: int) -> tuple[Path, list[int]]:
+    """A segment of copy a1, and where its frames begin and end."""
+    path = world.disks["a1"].segments()[number]
+    return path, boundaries(world.disks["a1"].open(path).read_at(0, 1 << 30))
+
+
+def test_a_start_reads_the_newest_segment_only() -> None:
+    world = grown()
+    disk = world.disks["a1"]
+    stored = sum(disk.size(path) for path in disk.segments())
+    assert len(disk.segments()) > 20, disk.segments()
+    world.copies["a1"].close()
+    before = disk.read_bytes
+    world.start("a1")
+    assert disk.read_bytes - before < 3 * SEGMENT_BYTES + 100 * len(disk.segments()) < stored / 3
+    assert payloads(world) == payloads(world, "b1")
+    assert len(payloads(world)) == 300
+
+
+@pytest.mark.parametrize("encrypted", [False], indirect=True)
+@pytest.mark.parametrize("seed", [0, 1, 3, 4, 5])
+def test_a_copy_from_its_checkpoint_is_the_same_as_one_from_its_whole_log(seed: int) -> None:
+    """Whatever happened to it."""
+    lived = Life(Plan(seed, steps=400))
+    lived.run()
+    world = lived.world
+    for copy in list(world.copies):
+        restart(world, copy)
+        from_checkpoint = known(world, copy)
+        restart(world, copy, lost="index")
+        assert known(world, copy) == from_checkpoint
+
+
+def test_a_power_loss_at_the_beginning_of_a_segment_costs_nothing() -> None:
+    world = grown()
+    disk = world.disks["a1"]
+    before = known(world)
+    while disk.size(disk.segments()[-1]) < SEGMENT_BYTES:
+        restart(world)
+    segment_count = len(disk.segments())
+    restart(world)
+    newest = disk.segments()[-1]
+    assert len(disk.segments()) == segment_count + 1
+    for size in (100, 10, 0):
+        world.copies["a1"].close()
+        disk.cut(newest, size)
+        world.start("a1")
+        assert known(world)[0] == before[0]
+        assert payloads(world) == payloads(world, "b1")
+
+
+def test_a_sealed_segment_that_lost_its_end_stops_the_copy() -> None:
+    for cut in (1, 41, 60, 300):
+        world = grown()
+        disk = world.disks["a1"]
+        world.copies["a1"].close()
+        path = disk.segments()[4]
+        disk.cut(path, disk.size(path) - cut)
+        with pytest.raises(LogDamagedError, match=r"00000005\.seg.*move /volume/a1 away"):
+            world.start("a1")
+    path, starts = frames_of(world, 7)
+    for keep in starts[2:4]:
+        disk = grown().disks["a1"]
+        disk.cut(path, keep)
+        with pytest.raises(LogDamagedError, match="the end of this file is missing"):
+            list(simulated_nodes.log(disk, keyring()).replay())
+
+
+def test_damage_in_a_sealed_segment_is_an_error_to_its_readers_and_stops_nobody() -> None:
+    world = grown()
+    path, starts = frames_of(world, 4)
+    world.disks["a1"].damage(path, starts[-4] + 50)  # the last is the seal
+    restart(world)
+    with pytest.raises(LogDamagedError, match=r"00000005\.seg: the frame at byte \d+ is damaged"):
+        payloads(world)
+    assert payloads(world, "a1", 200) == payloads(world, "b1", 200)
+
+
+def test_a_damaged_index_is_named_and_made_anew_where_it_is_missing() -> None:
+    world = grown()
+    disk = world.disks["a1"]
+    restart(world)
+    disk.damage(A1 / "index", 100 * index.ROW_BYTES + 3)
+    with pytest.raises(LogDamagedError, match=r"/volume/a1/index is damaged.*delete this file and start copy a1"):
+        payloads(world, "a1", 100)
+    for lose in (lambda path: disk.damage(path, disk.size(path) - 1), lambda path: disk.cut(path, 500), disk.remove):
+        world.copies["a1"].close()
+        lose(A1 / "index")
+        world.start("a1")
+        assert payloads(world, "a1", 100) == payloads(world, "b1", 100)
+
+
+def test_a_copy_has_few_files_open_and_little_in_memory(tmp_path: Path) -> None:
+    world = grown(10)
+    size, keys = SEGMENT_BYTES, keyring()
+    made = StorageNode(
+        OsDisk(), tmp_path, volume="default", name="a1", registry=REGISTRY, segment_bytes_max=size, keyring=keys
+    )
+    made.open(1)
+    world.copies["a1"] = made
+    appends = 400 * SEGMENT_BYTES // 1500
+    simulated_nodes.append(world, appends, "again", records=4)
+    assert len(list(tmp_path.glob("*.seg"))) > 40
+    assert len(payloads(world)) == 10 + 4 * appends
+    links = [os.path.realpath(f"/proc/self/fd/{name}") for name in os.listdir("/proc/self/fd")]
+    assert len([link for link in links if link.startswith(str(tmp_path))]) <= OPEN_MAX + 3
+    assert len(made.node.state().prefix.entries) <= 2
+    assert len(made._index._tail) <= index.TAIL_ROWS_MAX
+    made.close()
+
+
+def test_the_index_survives_a_loss_of_power_up_to_the_last_checkpoint() -> None:
+    for seed in range(10):
+        world = grown(150 + seed)
+        world.copies["a1"].close()
+        world.disks["a1"].lose_power(random.Random(seed))
+        before = world.disks["a1"].read_bytes
+        world.start("a1")
+        assert world.disks["a1"].read_bytes - before < 4 * SEGMENT_BYTES
+        assert payloads(world) == payloads(world, "b1")
+
+
+def read_back(world: World) -> Scrub:
+    scrub = Scrub(world.copies["a1"].mender(), Position())
+    for _ in scrub.steps():
+        pass
+    return scrub
+
+
+def mend(world: World, damage: CorruptRange) -> None:
+    for _ in maintenance.mending(world, world.copies["a1"].mender(), damage, "a1", placement.COPIES):
+        pass
+
+
+def test_a_log_that_is_whole_has_nothing_to_mend() -> None:
+    world = grown(150)
+    mender = world.copies["a1"].mender()
+    scrub = Scrub(mender, Position())
+    total = scrub.total_bytes()
+    assert sum(scrub.steps()) == total
+    assert (scrub.damages, scrub.wrong_rows) == ([], [])
+    assert scrub.position.segment == mender.log.newest + 1
+    assert scrub.position.row == len(mender.rows)
+    keep_position(mender, scrub.position)
+    assert kept_position(mender) == scrub.position
+    world.disks["a1"].cut(A1 / FILE, 3)
+    assert kept_position(mender) == Position()
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_damage_anywhere_in_a_full_segment_is_found_and_mended_in_its_place(seed: int) -> None:
+    """A flipped bit, or several frames in a row, up to the segment's end."""
+    rng, world = random.Random(seed), grown(150)
+    before, disk = known(world), world.disks["a1"]
+    path, starts = frames_of(world, rng.randrange(1, len(disk.segments()) - 1))
+    first = rng.randrange(1, len(starts) - 1)
+    last = (first + 1, rng.randrange(first + 1, len(starts)), len(starts) - 1)[seed % 3]
+    several = range(starts[first], starts[last], 3)
+    for position in several if seed % 3 else [rng.choice(several)]:
+        disk.damage(path, position)
+    (damage,) = read_back(world).damages
+    assert (damage.start, damage.end) == (starts[first], starts[last])
+    mend(world, damage)
+    scrub = read_back(world)
+    assert (scrub.damages, scrub.wrong_rows) == ([], [])
+    one = last == first + 1  # what several frames held goes into the first of them
+    assert not one or frames_of(world, int(path.stem) - 1) == (path, starts)
+    for lost in ("", "index"):
+        assert payloads(world) == payloads(world, "b1")
+        restart(world, lost=lost)
+        assert not one or known(world)[1:] == before[1:]
+    assert payloads(world) == payloads(world, "b1")
+
+
+def damaged() -> tuple[World, CorruptRange]:
+    """A copy with one damaged frame."""
+    world = grown(150)
+    path, starts = frames_of(world, 5)
+    world.disks["a1"].damage(path, starts[6] + 30)
+    (damage,) = read_back(world).damages
+    return world, damage
+
+
+@pytest.mark.parametrize("whole", [False, True])
+def test_a_loss_of_power_while_a_segment_is_mended_leaves_it_as_it_was(whole: bool) -> None:
+    world, damage = damaged()
+    if whole:
+        mend(world, damage)
+    else:
+        next(maintenance.mending(world, world.copies["a1"].mender(), damage, "a1", placement.COPIES))
+    world.lose_power("a1")
+    world.start("a1")
+    world.copies["a1"].mender().tidy()
+    assert [name for name in world.disks["a1"].names(A1) if name.endswith(segment_repair.NEW)] == []
+    if not whole:
+        assert read_back(world).damages == [damage]
+        mend(world, damage)
+    assert read_back(world).damages == []
+    assert payloads(world) == payloads(world, "b1")
+
+
+def test_a_batch_of_another_history_is_not_taken() -> None:
+    world, damage = damaged()
+    mender = world.copies["a1"].mender()
+    (wanted,) = [each for step in mender.wanted(damage) for each in step]
+    answer = world.ask("b1", wanted.first_lsn, 1)
+    (batch,) = world.copies["b1"].batches(answer)
+    assert mender.agrees(wanted, answer, batch)
+    replace = msgspec.structs.replace
+    assert not mender.agrees(wanted, answer, replace(batch, payloads=[*batch.payloads, b"more"]))
+    assert not mender.agrees(wanted, answer, replace(batch, backlink_epoch=batch.backlink_epoch + 1))
+    assert not mender.agrees(wanted, answer, replace(batch, origin_epoch=batch.origin_epoch + 1))
+    behind = replace(answer, status=replace(answer.status, commit_lsn=wanted.last_lsn - 1))
+    assert not mender.agrees(wanted, behind, batch)
+
+
+@pytest.fixture
+def indexed() -> World:
+    """Copies of which a1 has the rows of its index in the file."""
+    world = grown(150)
+    restart(world)
+    world.copies["a1"].mender().rows.sync()
+    return world
+
+
+def test_rows_of_the_index_are_written_anew_from_the_segments(indexed: World) -> None:
+    before = known(indexed)[1]
+    for numbers in ([0], [50], [70, 71, 72], [len(before) - 1]):
+        for number in numbers:
+            indexed.disks["a1"].damage(A1 / "index", number * index.ROW_BYTES + 3)
+        scrub = read_back(indexed)
+        assert scrub.wrong_rows == numbers
+        for _ in repaired_rows(indexed.copies["a1"].mender(), scrub.wrong_rows):
+            pass
+        assert scrub.wrong_rows == []
+        assert known(indexed)[1] == before
+    assert read_back(indexed).wrong_rows == []
+
+
+def test_a_row_that_points_to_another_batch_is_found(indexed: World) -> None:
+    rows = indexed.copies["a1"].mender().rows
+    right, other = rows.row(50), rows.row(51)
+    assert right is not None
+    assert other is not None
+    rows.mend(50, right._replace(place=other.place))
+    assert read_back(indexed).wrong_rows == [50]
+    list(repaired_rows(indexed.copies["a1"].mender(), [50]))
+    assert rows.row(50) == right
+
+
+def test_a_segment_whose_beginning_is_damaged_is_mended_in_plain_only() -> None:
+    world = grown(150)
+    world.disks["a1"].damage(world.disks["a1"].segments()[5], 30)
+    damage = read_back(world).damages[0]
+    assert damage.start == 0
+    if world.keys:
+        with pytest.raises((NotMendedError, LogDamagedError)):
+            mend(world, damage)
+        return
+    mend(world, damage)
+    assert read_back(world).damages == []
+    restart(world)
+    assert payloads(world) == payloads(world, "b1")

@@ -1,0 +1,281 @@
+"""Invocations with boto3 and from the command line."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+import os
+import re
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+from tests.runtime.aws_lambda import test_mappings as mappings
+from tests.runtime.aws_lambda.conftest import FUNCTIONS, Served
+from tests.runtime.aws_lambda.invoked_app import Greeted, __file__
+from tests.runtime.cli.commands import ORDER, Sixfold, end, eventually, until
+from tests.support import waiting
+from tests.support.told import tell, told
+
+from sixfold.aws_lambda import api
+from sixfold.bus import NewRecord, TopicSpec
+from sixfold.worker import dead_letters
+
+
+async def test_boto3_invokes_a_lambda_handler(served: Served) -> None:
+    arn = "arn:aws:lambda:local:000000000000:function:echo"
+    payloads: list[Any] = [{"a": [1, None]}, [], "text", 7, None]
+    for name in ("echo", "function:echo", arn, f"{arn}:$LATEST"):
+        for payload in payloads:
+            result, answer = await served.invoke(name, payload)
+            assert result["got"] == payload
+            assert answer["StatusCode"] == 200
+            assert answer["ExecutedVersion"] == "$LATEST"
+            assert "FunctionError" not in answer
+            assert result["id"] == answer["ResponseMetadata"]["RequestId"]
+    client_context = base64.b64encode(b'{"custom": {"k": "v"}}').decode()
+    result, _ = await served.invoke("echo", {}, ClientContext=client_context)
+    assert result["custom"] == {"k": "v"}
+    assert json.loads((await served.call("invoke", FunctionName="echo"))["Payload"])["got"] == {}
+
+
+async def test_boto3_invokes_a_function_with_its_event(served: Served) -> None:
+    result, _ = await served.invoke("greet", {"name": "ada"})
+    assert result == {"greeting": "hello ada"}
+    [record] = await served.records("greeted")
+    assert record.value is not None
+    assert served.process.registry.decode(record.value, record.headers) == Greeted(name="ada", greeting="hello ada")
+    assert "name" in await served.refused("InvalidRequestContentException", FunctionName="greet", Payload=b"{}")
+    assert "publish its event" in await served.refused(
+        "InvalidParameterValueException", FunctionName="counting", Payload=b'{"name": "a"}'
+    )
+
+
+async def test_errors_have_the_format_of_lambda(served: Served) -> None:
+    body, answer = await served.invoke("echo", "fail")
+    assert answer["StatusCode"] == 200
+    assert answer["FunctionError"] == "Unhandled"
+    assert (body["errorType"], body["errorMessage"]) == ("ValueError", "a bad event")
+    assert body["requestId"] == answer["ResponseMetadata"]["RequestId"]
+    [frame] = body["stackTrace"]
+    assert re.fullmatch(
+        r'  File ".*/invoked_app\.py", line \d+, in handler\n    raise ValueError\("a bad event"\)\n', frame
+    )
+    body, answer = await served.invoke("echo", "sleep")
+    assert (body["errorType"], answer["FunctionError"]) == ("Sandbox.Timedout", "Unhandled")
+    body, answer = await served.invoke("greet", {"name": "nobody"})
+    assert (body["errorType"], body["errorMessage"], answer["FunctionError"]) == (
+        "PermanentError",
+        "nobody is there",
+        "Handled",
+    )
+    assert (await served.invoke("greet", {"name": "later"}))[1]["FunctionError"] == "Unhandled"
+
+
+async def test_a_function_that_ends_its_process_does_not_end_the_gateway(served: Served) -> None:
+    for name, kind, message in (
+        ("exit", "HandlerExitedError", "sys.exit(3)"),
+        ("stop", "RuntimeError", "StopIteration"),
+        ("mute", "SilentError", "no message"),
+    ):
+        body, answer = await served.invoke("unruly", {"name": name})
+        assert (body["errorType"], answer["FunctionError"]) == (kind, "Unhandled")
+        assert message in body["errorMessage"]
+
+
+async def test_the_log_tail_contains_the_output_of_the_call(served: Served) -> None:
+    answers = await asyncio.gather(
+        served.invoke("echo", 1, LogType="Tail"), served.invoke("greet", {"name": "bob"}, LogType="Tail")
+    )
+    logs = [base64.b64decode(answer["LogResult"]).decode() for _, answer in answers]
+    for log, (_, answer) in zip(logs, answers, strict=True):
+        request_id = answer["ResponseMetadata"]["RequestId"]
+        assert log.startswith(f"START RequestId: {request_id} Version: $LATEST\n")
+        assert f"REPORT RequestId: {request_id}\tDuration: " in log
+    assert "printed by the handler" in logs[0]
+    assert "logged by the handler" in logs[0]
+    assert "greeting bob" not in logs[0]
+    assert "greeting bob" in logs[1]
+    assert "handler" not in logs[1]
+    _, answer = await served.invoke("echo", "chatty", LogType="Tail")
+    tail = base64.b64decode(answer["LogResult"])
+    assert len(tail) == 4096
+    assert b"xend\n" in tail
+    assert (
+        "[ERROR] ValueError: a bad event"
+        in base64.b64decode((await served.invoke("echo", "fail", LogType="Tail"))[1]["LogResult"]).decode()
+    )
+    assert "LogResult" not in (await served.invoke("echo", 1))[1]
+
+
+async def test_a_process_handles_one_call_at_a_time_and_is_reused(served: Served) -> None:
+    slow = asyncio.create_task(served.invoke("held"))
+    await waiting.eventually(lambda: "began" in told(), "the handler is called")
+    several = await asyncio.gather(*(served.invoke("echo", "process") for _ in range(3)))
+    tell("release")
+    await slow
+    pids = {pid for pid, _ in several}
+    assert os.getpid() not in pids
+    assert {(await served.invoke("echo", "process"))[0] for _ in range(3)} <= pids
+
+
+async def test_a_dry_run_calls_no_function(served: Served, capsys: pytest.CaptureFixture[str]) -> None:
+    _, answer = await served.invoke("greet", {"name": "ada"}, InvocationType="DryRun")
+    assert answer["StatusCode"] == 204
+    assert "greeting ada" not in capsys.readouterr().out
+    assert await served.records("greeted") == []
+    await served.refused("InvalidRequestContentException", FunctionName="greet", InvocationType="DryRun", Payload=b"{}")
+
+
+async def test_invalid_invocations_have_the_errors_of_lambda(served: Served) -> None:
+    assert "Function not found" in await served.refused("ResourceNotFoundException", FunctionName="nothing")
+    await served.refused("ResourceNotFoundException", FunctionName="echo", Qualifier="prod")
+    await served.refused("InvalidRequestContentException", FunctionName="echo", Payload=b"{")
+    await served.refused("InvalidRequestContentException", FunctionName="echo", Payload=b'"\xff"')
+    await served.refused("InvalidRequestContentException", FunctionName="echo", Payload=b"[" * 200_000)
+    await served.refused("InvalidRequestContentException", FunctionName="echo", ClientContext="no base64")
+    large = b'"' + b"x" * (6 * 1024 * 1024) + b'"'
+    await served.refused("RequestTooLargeException", FunctionName="echo", Payload=large)
+    most = b'"' + b"x" * (1024 * 1024 - 2) + b'"'
+    accepted = await served.call("invoke", FunctionName="echo", Payload=most, InvocationType="Event")
+    assert accepted["StatusCode"] == 202
+    await served.refused("RequestTooLargeException", FunctionName="echo", Payload=most + b" ", InvocationType="Event")
+    url = f"{served.url}/2015-03-31/functions/echo/invocations"
+    async with httpx.AsyncClient(trust_env=False) as http:
+        assert (await http.post(url)).status_code == 401
+        bearer = {"Authorization": f"Bearer {served.token}"}
+        assert (await http.post(url, content=b"1", headers=bearer)).json()["got"] == 1
+        wrong = await http.post(url, headers={**bearer, "X-Amz-Invocation-Type": "Later"})
+        assert wrong.headers["x-amzn-errortype"] == "InvalidParameterValueException"
+
+
+async def test_calls_above_the_limit_are_throttled(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(api, "RUNNING_MAX", 1)
+    slow = asyncio.create_task(served.invoke("held"))
+    await waiting.eventually(lambda: "began" in told(), "the handler is called")
+    await served.refused("TooManyRequestsException", FunctionName="echo", Payload=b"1")
+    tell("release")
+    await slow
+    assert (await served.invoke("echo", 1))[0]["got"] == 1
+
+
+async def test_boto3_lists_and_describes_functions(served: Served) -> None:
+    found = await served.call("get_function", FunctionName="echo")
+    configuration = found["Configuration"]
+    assert (
+        configuration.items()
+        >= {
+            "FunctionName": "echo",
+            "Version": "$LATEST",
+            "Description": "Whatever the event says.",
+            "Timeout": 1,
+            "MemorySize": 128,
+            "Handler": "tests.runtime.aws_lambda.invoked_app.handler",
+        }.items()
+    )
+    same = await served.call("get_function_configuration", FunctionName=configuration["FunctionArn"])
+    assert {name: same[name] for name in configuration} == configuration
+    first = await served.call("list_functions", MaxItems=3)
+    rest = await served.call("list_functions", Marker=first["NextMarker"])
+    names = [each["FunctionName"] for page in (first, rest) for each in page["Functions"]]
+    assert names == sorted(set(names))
+    assert {function.name for function in FUNCTIONS} < set(names)
+    assert "NextMarker" not in rest
+    for operation in ("get_function", "get_function_configuration"):
+        await served.refused("ResourceNotFoundException", operation, FunctionName="nothing")
+    await served.refused("ResourceNotFoundException", "get_function", FunctionName="echo", Qualifier="2")
+
+
+APP = Path(__file__).parents[3] / "examples" / "06-lambda" / "app.py"
+
+
+def test_a_handler_file_can_run_for_a_topic(sixfold: Sixfold) -> None:
+    words = ["--lambda", f"{APP}:handler", "--topic", "orders", "--batch-size", "10", "--batch-window-s", "0"]
+    process = sixfold.start("run", *words, "--attempts-max", "1")
+    until(process, "ready")
+    sixfold.good("publish", "--topic", "orders", "--data", ORDER)
+    until(process, "app.handler took o-1")
+    sixfold.make(records=[NewRecord("orders", b"\xff")])
+    eventually(lambda: sixfold.json("dlq", "list"), "the record that it cannot read is parked")
+    end(process)
+
+
+def test_a_handler_file_can_be_invoked(sixfold: Sixfold) -> None:
+    words = ["invoke", f"{APP}:handler", "--event", "-", "--json"]
+    outcome = json.loads(sixfold.good(*words, text='{"records": {}}'))
+    assert (outcome["function"], outcome["result"]) == ("app.handler", {"batchItemFailures": []})
+    failed = sixfold.run(*words, text="{}")
+    assert failed.returncode == 1
+    assert json.loads(failed.stdout.splitlines()[-1])["error"]["errorType"] == "KeyError"
+
+
+def test_what_is_no_handler_is_reported(sixfold: Sixfold) -> None:
+    for name, said in (("missing", "'missing' missing on module"), ("json", "handler(event, context)")):
+        assert said in sixfold.bad("run", "--lambda", f"{APP}:{name}", "--topic", "orders", code=1)
+
+
+PACKAGED = """
+import logging
+from . import prices
+
+logging.getLogger().handlers[0].setFormatter(logging.Formatter("%(aws_request_id)s"))
+
+def handler(event, context):
+    return {"price": prices.PRICE, "nan": float("nan")}
+"""
+
+
+@pytest.mark.parametrize("package", [True, False])
+def test_a_handler_in_a_package_is_found_as_on_aws(sixfold: Sixfold, tmp_path: Path, package: bool) -> None:
+    folder = tmp_path / "shop"
+    folder.mkdir()
+    (folder / "prices.py").write_text("PRICE = 7\n")
+    (folder / "orders.py").write_text(PACKAGED)
+    if package:
+        (folder / "__init__.py").write_text("from . import orders")
+    found = sixfold.good("invoke", f"{folder / 'orders.py'}:handler", "--event", "-", "--json", text="{}")
+    assert '"result":{"price": 7, "nan": NaN}' in found
+
+
+def test_every_callable_can_be_a_handler(sixfold: Sixfold, tmp_path: Path) -> None:
+    app = tmp_path / "objects.py"
+    app.write_text(
+        "import functools\n"
+        "class Handler:\n    def __call__(self, event, context):\n        return 'called'\n"
+        "def priced(factor, event, context):\n    return 7 * factor\n"
+        "handler = Handler()\ndouble = functools.partial(priced, 2)\n"
+    )
+    for name, result in (("handler", "called"), ("double", 14)):
+        outcome = sixfold.json("invoke", f"{app}:{name}", "--event", "-", text="{}")
+        assert (outcome["function"], outcome["result"]) == (f"objects.{name}", result)
+
+
+async def test_run_all_handles_invocations_and_event_source_mappings(
+    served: Served, sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An asynchronous invocation is stored, and set aside if it fails for good."""
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[3]))  # for what the handlers' file imports
+    await served.bus.create_topics([TopicSpec(name="orders", partitions=1)])
+    await served.bus.publish([NewRecord(topic="orders", value=json.dumps({"n": n}).encode()) for n in (1, -2)])
+    for name in ("ada", "nobody"):
+        body, answer = await served.invoke("greet", {"name": name}, InvocationType="Event")
+        assert (answer["StatusCode"], body) == (202, None)
+    assert (len(await served.records("lambda.invocations")), await served.records("greeted")) == (2, [])
+    failed = {"OnFailure": {"Destination": "kafka://failed"}}
+    options = {
+        "FunctionResponseTypes": ["ReportBatchItemFailures"],
+        "MaximumRetryAttempts": 1,
+        "DestinationConfig": failed,
+    }
+    await served.call(mappings.CREATE, FunctionName="worked", **mappings.BODY, **options)
+    sixfold.data_dir = served.process.data_dir
+    process = sixfold.start("--app", str(Path(__file__)), "run", "--all")
+    [letter] = await waiting.eventually(lambda: served.records("failed"), "what the mapping's handler named", 60)
+    found = dead_letters.read(letter)
+    assert (found.topic, found.offset, found.attempts) == ("orders", 1, 2)
+    [letter] = await waiting.eventually(lambda: served.records("lambda.invoke.dlq"), "the failed invocation", 60)
+    assert "nobody is there" in dead_letters.read(letter).error_message
+    assert len(await waiting.eventually(lambda: served.records("greeted"), "the other one", 60)) == 1
+    await asyncio.to_thread(end, process)

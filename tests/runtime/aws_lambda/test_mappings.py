@@ -1,0 +1,256 @@
+"""Event source mappings, created with boto3."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import datetime
+import json
+from collections.abc import AsyncIterator
+from typing import Any
+from unittest import mock
+
+import pytest
+from tests.runtime.aws_lambda.conftest import Served
+from tests.runtime.aws_lambda.invoked_app import echo, worked
+from tests.support.told import told
+from tests.support.waiting import eventually
+
+from sixfold.aws_lambda import api, event_source_mappings
+from sixfold.aws_lambda.event_source_mappings import EventSourceMappingRunner, function_of
+from sixfold.bus import NewRecord, TopicSpec
+from sixfold.bus.base import EARLIEST, LATEST, Start
+from sixfold.gateway.aws import parser, service, validation
+from sixfold.gateway.aws.service import AwsError
+from sixfold.worker import dead_letters, runner
+from sixfold_events.types.system import FunctionReport, ProcessMetricsReported
+
+NOW_MS = 1_415_811_600_000
+BODY: dict[str, Any] = {"Topics": ["orders"], "StartingPosition": "TRIM_HORIZON"}
+CREATE = "create_event_source_mapping"
+
+
+def asked(body: dict[str, Any]) -> dict[str, Any]:
+    shape = service.service("lambda").operation_model("CreateEventSourceMapping").input_shape
+    found = parser.json(shape, json.dumps({"FunctionName": "echo", **body}).encode())
+    validation.check(shape, found, code=api.INVALID)
+    return found
+
+
+def created(**fields: Any) -> Any:
+    return event_source_mappings.created(
+        asked({**BODY, **fields}),
+        uuid="u-1",
+        function="echo",
+        topics=["orders"],
+        servers="a:9092,b:9092",
+        now_ms=NOW_MS,
+    )
+
+
+@pytest.mark.parametrize(
+    ("fields", "why"),
+    [
+        ({"Topics": []}, "'topics'"),
+        ({"Topics": ["orders", "more"]}, "'topics'"),
+        ({"Topics": ["nothing"]}, "topic 'nothing' does not exist"),
+        ({"EventSourceArn": "arn:aws:kafka:eu-north-1:123456789012:cluster/x"}, "EventSourceArn"),
+        ({"SelfManagedEventSource": {"Endpoints": {"KAFKA_BOOTSTRAP_SERVERS": ["c:9092"]}}}, "a:9092,b:9092"),
+        ({"SelfManagedKafkaEventSourceConfig": {"ConsumerGroupId": ""}}, "consumerGroupId"),
+        ({"SelfManagedKafkaEventSourceConfig": {"ConsumerGroupId": "x" * 201}}, "consumerGroupId"),
+        ({"StartingPosition": "EARLIEST"}, "[TRIM_HORIZON, LATEST, AT_TIMESTAMP]"),
+        ({"StartingPosition": "AT_TIMESTAMP"}, "StartingPositionTimestamp"),
+        ({"StartingPositionTimestamp": 1}, "not allowed otherwise"),
+        ({"StartingPosition": "AT_TIMESTAMP", "StartingPositionTimestamp": NOW_MS / 1000 + 1}, "between 1970 and now"),
+        ({"BatchSize": 0}, "greater than or equal to 1"),
+        ({"BatchSize": 10_001}, "less than or equal to 10000"),
+        ({"MaximumBatchingWindowInSeconds": 301}, "less than or equal to 300"),
+        ({"BatchSize": 11, "MaximumBatchingWindowInSeconds": 0}, "1 or more"),
+        ({"MaximumRetryAttempts": -2}, "greater than or equal to -1"),
+        ({"MaximumRetryAttempts": 10_001}, "less than or equal to 10000"),
+        ({"MaximumRecordAgeInSeconds": 59}, "-1 or 60 to 604800"),
+        ({"MaximumRecordAgeInSeconds": 604_801}, "less than or equal to 604800"),
+        ({"FunctionResponseTypes": ["reportbatchitemfailures"]}, "ReportBatchItemFailures"),
+        ({"FilterCriteria": {"Filters": [{"Pattern": "{"}]}}, "FilterCriteria"),
+        ({"FilterCriteria": {"Filters": [{"Pattern": '{"data": {"a": [1]}}'}]}}, "not a field of a record"),
+        ({"FilterCriteria": {"Filters": [{"Pattern": '{"value": {"a": [1]}}'}] * 11}}, "at most 10"),
+        ({"FilterCriteria": {"Filters": [{"Pattern": "x" * 4097}]}}, "4096"),
+        ({"DestinationConfig": {"OnFailure": {"Destination": "arn:aws:sqs:eu-north-1:123456789012:x"}}}, "expected a topic"),
+        ({"DestinationConfig": {"OnFailure": {"Destination": "kafka://orders"}}}, "failed records would loop"),
+        ({"DestinationConfig": {"OnSuccess": {"Destination": "kafka://done"}}}, "only OnFailure"),
+        ({"ParallelizationFactor": 2}, "not supported"),
+    ],
+)  # fmt: skip
+def test_an_invalid_mapping_is_rejected_as_by_aws(fields: dict[str, Any], why: str) -> None:
+    with pytest.raises(AwsError) as caught:
+        created(**fields)
+    assert caught.value.code == "InvalidParameterValueException"
+    assert why in str(caught.value)
+
+
+def test_a_mapping_has_the_defaults_and_settings_of_aws() -> None:
+    plain = function_of(created(), echo)
+    assert (plain.name, plain.topics, plain.start) == ("u-1", ("orders",), EARLIEST)
+    assert plain.batch is not None
+    assert (plain.batch.size, plain.batch.window_s, plain.batch.bisect) == (100, 0.5, False)
+    assert plain.retry.attempts_max > 2**30
+    assert plain.retry.age_max_s is None
+    assert plain.dead_letter_topic == "lambda.u-1.dlq"
+    failed = {"OnFailure": {"Destination": "kafka://failed"}}
+    assert function_of(created(DestinationConfig=failed), echo).retry.attempts_max == 10
+    assert function_of(created(StartingPosition="LATEST"), echo).start == LATEST
+    full = function_of(
+        created(
+            StartingPosition="AT_TIMESTAMP", StartingPositionTimestamp=1.5, BatchSize=7, MaximumBatchingWindowInSeconds=9,
+            MaximumRetryAttempts=2, MaximumRecordAgeInSeconds=60, BisectBatchOnFunctionError=True,
+            DestinationConfig=failed, SelfManagedKafkaEventSourceConfig={"ConsumerGroupId": "mine"},
+            SelfManagedEventSource={"Endpoints": {"KAFKA_BOOTSTRAP_SERVERS": ["b:9092"]}},
+            FilterCriteria={"Filters": [{"Pattern": '{"value": {"a": [1]}}'}]},
+        ),
+        echo,
+    )  # fmt: skip
+    assert full.batch is not None
+    assert (full.batch.size, full.batch.window_s, full.batch.bisect) == (7, 9.0, True)
+    assert (full.retry.attempts_max, full.retry.age_max_s, full.dead_letter_topic) == (3, 60, "failed")
+    assert (full.name, full.start, full.filter) == ("mine", Start("timestamp", 1500), ({"value": {"a": [1]}},))
+
+
+def test_an_update_changes_only_the_given_settings() -> None:
+    failed = {"OnFailure": {"Destination": "kafka://failed"}}
+    filtered = {"Filters": [{"Pattern": '{"value": {"a": [1]}}'}]}
+    before = created(
+        BatchSize=5,
+        DestinationConfig=failed,
+        FilterCriteria=filtered,
+        FunctionResponseTypes=[event_source_mappings.REPORT],
+    )
+    after = event_source_mappings.updated(before, {"MaximumRetryAttempts": 1}, function=None, now_ms=NOW_MS)
+    assert (after.batch_size, after.on_failure, after.retry_attempts) == (5, "failed", 1)
+    taken = {"DestinationConfig": {"OnFailure": {}}, "FilterCriteria": {}, "FunctionResponseTypes": []}
+    after = event_source_mappings.updated(after, taken, function="other", now_ms=NOW_MS)
+    assert (after.on_failure, after.filters, after.report_failures, after.function) == ("", [], False, "other")
+    for name in event_source_mappings.ONLY_ON_CREATE:
+        with pytest.raises(AwsError, match=name):
+            event_source_mappings.updated(before, {name: BODY.get(name, 1)}, function=None, now_ms=NOW_MS)
+
+
+async def test_boto3_creates_lists_changes_and_deletes_mappings(served: Served) -> None:
+    await served.bus.create_topics([TopicSpec(name=name, partitions=1) for name in ("orders", "returns")])
+    first = await served.call(CREATE, FunctionName="echo", **BODY)
+    assert (first["State"], first["ResponseMetadata"]["HTTPStatusCode"]) == ("Creating", 202)
+    group = {"ConsumerGroupId": "mine"}
+    at = datetime.datetime(2014, 11, 13, 17, tzinfo=datetime.UTC)
+    second = await served.call(
+        CREATE, FunctionName=first["FunctionArn"], Topics=["returns"], Enabled=False,
+        StartingPosition="AT_TIMESTAMP", StartingPositionTimestamp=at, SelfManagedKafkaEventSourceConfig=group,
+        SelfManagedEventSource={"Endpoints": {"KAFKA_BOOTSTRAP_SERVERS": ["embedded:0"]}},
+        DestinationConfig={"OnFailure": {"Destination": "kafka://failed"}},
+    )  # fmt: skip
+    got = await served.call("get_event_source_mapping", UUID=second["UUID"])
+    assert (got["State"], got["Topics"], got["StartingPositionTimestamp"]) == ("Disabled", ["returns"], at)
+    assert got["SelfManagedKafkaEventSourceConfig"] == group
+    assert got["DestinationConfig"] == {"OnFailure": {"Destination": "kafka://failed"}}
+    assert isinstance(got["LastModified"], datetime.datetime)
+    for clash in (
+        {"Topics": ["orders"]},
+        {"Topics": ["kms.keys"], "SelfManagedKafkaEventSourceConfig": group},
+        {"Topics": ["kms.keys"], "SelfManagedKafkaEventSourceConfig": {"ConsumerGroupId": "pipeline.source"}},
+    ):
+        await served.refused("ResourceConflictException", CREATE, FunctionName="echo", **{**BODY, **clash})
+    await served.refused("ResourceNotFoundException", CREATE, FunctionName="no", **BODY)
+    said = await served.refused("InvalidParameterValueException", CREATE, FunctionName="greet", **BODY)
+    assert "expected a Lambda handler" in said
+    page = await served.call("list_event_source_mappings", MaxItems=1)
+    rest = await served.call("list_event_source_mappings", FunctionName="echo", Marker=page["NextMarker"])
+    found = {each["UUID"] for each in (*page["EventSourceMappings"], *rest["EventSourceMappings"])}
+    assert found == {first["UUID"], second["UUID"]}
+    assert "NextMarker" not in rest
+    changed = await served.call("update_event_source_mapping", UUID=second["UUID"], Enabled=True, BatchSize=7)
+    assert (changed["State"], changed["BatchSize"]) == ("Updating", 7)
+    assert (await served.call("get_event_source_mapping", UUID=second["UUID"]))["State"] == "Enabled"
+    assert (await served.call("delete_event_source_mapping", UUID=second["UUID"]))["State"] == "Deleting"
+    for operation in ("get_event_source_mapping", "update_event_source_mapping", "delete_event_source_mapping"):
+        await served.refused("ResourceNotFoundException", operation, UUID=second["UUID"])
+
+
+@contextlib.asynccontextmanager
+async def working(served: Served) -> AsyncIterator[None]:
+    stopping = asyncio.Event()
+    work = asyncio.create_task(EventSourceMappingRunner(served.process, {"worked": worked}).run(stopping))
+    try:
+        yield
+    finally:
+        stopping.set()
+        await work
+
+
+async def reported(served: Served) -> dict[str, FunctionReport]:
+    stopping = asyncio.Event()
+    stopping.set()
+    await runner.run_functions(served.process, [], stopping=stopping)
+    last = (await served.records(ProcessMetricsReported.__event__.topic))[-1]
+    report = served.process.registry.decode(last.value or b"", last.headers)
+    assert isinstance(report, ProcessMetricsReported)
+    return {each.function: each for each in report.functions}
+
+
+def order(n: int, **fields: Any) -> NewRecord:
+    return NewRecord(topic="orders", value=json.dumps({"n": n, **fields}).encode(), partition=0)
+
+
+async def test_a_mapping_runs_and_follows_its_changes(served: Served) -> None:
+    await served.bus.create_topics([TopicSpec(name="orders", partitions=1)])
+    await served.bus.publish([order(n) for n in range(4)])
+
+    def numbers() -> list[int]:
+        return [each["n"] for each in told()]
+
+    async with working(served):
+        made = await served.call(
+            CREATE, FunctionName="worked", **BODY, BatchSize=2, MaximumRetryAttempts=0,
+            FilterCriteria={"Filters": [{"Pattern": '{"value": {"n": [{"numeric": [">", 1]}]}}'}]},
+            FunctionResponseTypes=["ReportBatchItemFailures"],
+            DestinationConfig={"OnFailure": {"Destination": "kafka://failed"}},
+        )  # fmt: skip
+        await eventually(lambda: numbers() == [2, 3], "both records that the filter lets through were handled")
+        assert {each["name"] for each in told()} == {"worked"}
+        group = made["SelfManagedKafkaEventSourceConfig"]["ConsumerGroupId"]
+
+        async def counted() -> bool:
+            return (await reported(served))[group].attempts >= 1
+
+        await eventually(counted, "the report of its process has what its worker did")
+        await served.call("update_event_source_mapping", UUID=made["UUID"], Enabled=False)
+        await served.bus.publish([order(-9), order(4)])
+        changed = {"Enabled": True, "FilterCriteria": {}, "BatchSize": 1}
+        await served.call("update_event_source_mapping", UUID=made["UUID"], **changed)
+        await eventually(lambda: numbers() == [2, 3, -9, 4], "it went on where it was, without its filter")
+        [letter] = await eventually(lambda: served.records("failed"), "what the handler named went to the destination")
+        assert (dead_letters.read(letter).offset, dead_letters.read(letter).attempts) == (4, 1)
+        await served.call("delete_event_source_mapping", UUID=made["UUID"])
+        again = await served.call(CREATE, FunctionName="worked", **{**BODY, "StartingPosition": "LATEST"})
+        assert again["UUID"] != made["UUID"]
+    async with working(served):  # another process finds what is, and not what was deleted
+
+        async def joined() -> bool:
+            await served.bus.publish([order(7)])
+            return 7 in numbers()
+
+        await eventually(joined, "the mapping that is left runs after a restart")
+    assert numbers()[:4] == [2, 3, -9, 4]
+    assert set(numbers()[4:]) == {7}
+
+
+async def test_a_mapping_that_cannot_start_says_why_and_is_retried(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await served.bus.create_topics([TopicSpec(name="orders", partitions=1)])
+    await served.bus.publish([order(1)])
+    await served.call(CREATE, FunctionName="worked", **BODY)
+    counters = (await served.process.resources.get(runner.RunningFunctions)).counters
+    async with working(served):
+        with monkeypatch.context() as patch:
+            patch.setattr(runner.FunctionRunner, "run", mock.AsyncMock(side_effect=OSError("no space")))
+            await eventually(lambda: counters and "OSError: no space" in counters[0].halted, "its state has the error")
+        await eventually(told, "it handles the record")
+        assert not counters[0].halted

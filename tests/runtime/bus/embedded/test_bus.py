@@ -1,0 +1,260 @@
+"""Opening the embedded bus, and promises beyond the contract."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import stat
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+import apsw
+import pytest
+from tests.runtime.bus.embedded.processes import Processes
+from tests.support import waiting
+from tests.support.listener import Recorder
+from tests.support.waiting import eventually
+
+from sixfold import clock as clocks
+from sixfold import errors
+from sixfold.bus import embedded
+from sixfold.bus.base import (
+    BusError,
+    BusUnavailableError,
+    FencedError,
+    NewRecord,
+    Position,
+    TopicPartition,
+    TopicSpec,
+    UnknownTopicError,
+)
+from sixfold.bus.embedded import Settings, protocol, storage
+from sixfold.bus.embedded.bus import EmbeddedBus
+
+CLOCK = clocks.SystemClock()
+
+
+async def test_the_next_bus_takes_over_when_the_first_one_closes(folder: Path) -> None:
+    first = EmbeddedBus(folder, clock=CLOCK)
+    await first.__aenter__()
+    async with EmbeddedBus(folder, clock=CLOCK) as second:
+        assert (first.owner, second.owner) == (True, False)
+        await first.create_topics([TopicSpec(name="t", partitions=1)])
+        await first.__aexit__(None, None, None)
+        assert set(await second.topics()) == {"t"}
+        assert second.owner
+    assert not embedded.socket_path(folder).exists()
+
+
+async def test_only_this_user_can_reach_the_log(folder: Path) -> None:
+    async with EmbeddedBus(folder, clock=CLOCK):
+        modes = await asyncio.to_thread(
+            lambda: {path.name: stat.S_IMODE(path.stat().st_mode) for path in folder.iterdir()}
+        )
+        assert modes == {"lock": 0o600, "bus.sock": 0o600, "log.sqlite": 0o600, "log.sqlite-wal": 0o600}
+        assert stat.S_IMODE((await asyncio.to_thread(folder.stat)).st_mode) == 0o700
+
+
+@pytest.fixture
+def made_folder(folder: Path) -> Path:
+    folder.mkdir()
+    return folder
+
+
+async def test_a_file_that_is_not_a_log_is_rejected_unchanged(made_folder: Path) -> None:
+    folder = made_folder
+    path = folder / storage.FILE_NAME
+    path.write_bytes(b"This is no database, but a page of text.\n" * 200)
+    content = path.read_bytes()
+    with pytest.raises(BusError, match="cannot open"):
+        await EmbeddedBus(folder, clock=CLOCK).__aenter__()
+    assert path.read_bytes() == content
+
+    path.unlink()
+    with apsw.Connection(str(path)) as other:
+        other.execute("CREATE TABLE notes(text)")
+    other.close()
+    with pytest.raises(BusError, match="not a log of this bus"):
+        await EmbeddedBus(folder, clock=CLOCK).__aenter__()
+
+    path.unlink()
+    async with EmbeddedBus(folder, clock=CLOCK):
+        pass
+    with apsw.Connection(str(path)) as log:
+        log.pragma("user_version", 99)
+    log.close()
+    with pytest.raises(BusError, match="format 99"):
+        await EmbeddedBus(folder, clock=CLOCK).__aenter__()
+
+
+async def test_a_long_path_has_its_socket_elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    runtime = Path("/tmp") / f"sixfold-test-{tmp_path.name}"
+    runtime.mkdir()
+    monkeypatch.setenv("XDG_RUNTIME_DIR", str(runtime))
+    folder = tmp_path / ("long" * 30) / "bus"
+    try:
+        async with EmbeddedBus(folder, clock=CLOCK) as first, EmbeddedBus(folder, clock=CLOCK) as second:
+            path = embedded.socket_path(folder)
+            assert path.parent.parent == runtime
+            assert stat.S_IMODE(path.parent.stat().st_mode) == 0o700
+            await first.create_topics([TopicSpec(name="t")])
+            assert set(await second.topics()) == {"t"}
+        path.parent.chmod(0o777)
+        with pytest.raises(BusUnavailableError, match="0700"):
+            embedded.socket_path(folder)
+    finally:
+        path.parent.rmdir()
+        runtime.rmdir()
+
+
+async def test_an_owner_that_does_not_respond_is_reported(folder: Path) -> None:
+    lock = embedded.acquire(folder)
+    assert lock is not None
+    impatient = Settings(connect_timeout_s=0.2)
+    with pytest.raises(BusUnavailableError, match="lock"):
+        await EmbeddedBus(folder, clock=CLOCK, settings=impatient).__aenter__()
+    lock.release()
+    async with EmbeddedBus(folder, clock=CLOCK, settings=impatient) as bus:
+        assert bus.owner
+
+
+@pytest.mark.parametrize(
+    "sent",
+    [
+        b"GET / HTTP/1.1\r\n\r\n",
+        (2**31).to_bytes(4, "big") + b"x",
+        (5).to_bytes(4, "big") + b"\xff\xff\xff\xff\xff",
+        bytes(protocol.encode(protocol.ListTopics(id=1))),
+    ],
+    ids=["another protocol", "a frame too large", "noise", "a request before hello"],
+)
+async def test_an_invalid_request_closes_only_its_own_connection(folder: Path, sent: bytes) -> None:
+    async with EmbeddedBus(folder, clock=CLOCK) as bus:
+        reader, writer = await asyncio.open_unix_connection(str(embedded.socket_path(folder)))
+        writer.write(sent)
+        assert await asyncio.wait_for(_rest(reader), 10) == b""
+        writer.close()
+        assert await bus.topics() == {}
+
+
+async def _rest(reader: asyncio.StreamReader) -> bytes:
+    try:
+        return await reader.read()
+    except ConnectionResetError:
+        return b""
+
+
+async def test_a_client_of_another_version_learns_the_version(folder: Path) -> None:
+    async with EmbeddedBus(folder, clock=CLOCK):
+        with socket.socket(socket.AF_UNIX) as client:
+            client.connect(str(embedded.socket_path(folder)))
+            client.sendall(protocol.encode(protocol.Hello(version=protocol.VERSION + 1)))
+            answer = await asyncio.to_thread(client.recv, 100)
+            assert answer == bytes(protocol.encode(protocol.Welcome(version=protocol.VERSION)))
+            assert await asyncio.to_thread(client.recv, 100) == b""
+
+
+async def test_a_blocked_event_loop_of_the_owner_does_not_block_others(bus: EmbeddedBus, processes: Processes) -> None:
+    await processes.start("publish")
+    await eventually(lambda: len(processes.all_notes("acknowledged")) > 10, "the publisher publishes")
+    assert bus.owner
+    before = len(processes.all_notes("acknowledged"))
+    end = CLOCK.monotonic() + 0.5
+    while CLOCK.monotonic() < end:  # a handler that computes, and never gives way
+        sum(range(1000))
+    during = len(processes.all_notes("acknowledged")) - before
+    assert during > 20, f"{during} calls were acknowledged during half a second"
+    await processes.stop("publish")
+
+
+async def test_a_record_with_invalid_types_is_rejected(bus: EmbeddedBus) -> None:
+    for bad in (
+        NewRecord("t", "text"),  # type: ignore[arg-type]
+        NewRecord("t", b"", key=7),  # type: ignore[arg-type]
+        NewRecord("t", b"", headers=[("name", "text")]),  # type: ignore[list-item]
+        NewRecord("t", b"", headers=["name"]),  # type: ignore[list-item]
+        NewRecord("t", b"", timestamp_ms=1.5),  # type: ignore[arg-type]
+    ):
+        with pytest.raises(errors.UsageError, match="topic 't'"):
+            await bus.publish([NewRecord("t", b"good"), bad])
+    assert [(await bus.offsets(TopicPartition("t", number))).end for number in range(2)] == [0, 0]
+
+
+async def test_a_call_has_a_size_limit(folder: Path) -> None:
+    settings = Settings(frame_bytes_max=1_000_000)
+    async with EmbeddedBus(folder, clock=CLOCK, settings=settings) as bus:
+        await bus.create_topics([TopicSpec(name="t", partitions=1)])
+        with pytest.raises(BusError, match="split it"):
+            await bus.publish([NewRecord("t", bytes(300_000)) for _ in range(4)])
+        assert (await bus.publish([NewRecord("t", b"small")]))[0].offset == 0
+
+
+async def test_publishing_finds_a_topic_that_was_created_again(bus: EmbeddedBus, folder: Path) -> None:
+    await bus.publish([NewRecord("t", b"old")])
+    async with EmbeddedBus(folder, clock=CLOCK) as other:
+        await other.delete_topic("t")
+        await other.create_topics([TopicSpec(name="t", partitions=3)])
+        (position,) = await bus.publish([NewRecord("t", b"new", partition=2)])
+        assert position == Position("t", 2, 0)
+        assert await bus.offsets(TopicPartition("t", 2)) == (0, 1)
+        await other.delete_topic("t")
+        with pytest.raises(UnknownTopicError):
+            await bus.publish([NewRecord("t", b"gone")])
+
+
+async def test_a_reader_of_a_deleted_topic_gets_an_error(bus: EmbeddedBus) -> None:
+    async with bus.assign([TopicPartition("t", 0)]) as consumer:
+        assert await consumer.fetch(wait_s=0) == {}
+        await bus.delete_topic("t")
+        with pytest.raises(UnknownTopicError):
+            await consumer.fetch(wait_s=5.0)
+
+
+async def test_partitions_of_a_deleted_topic_are_lost(bus: EmbeddedBus) -> None:
+    told = Recorder()
+    async with bus.subscribe("g", ["t"], listener=told) as consumer:
+        await eventually(lambda: told.counts == [("assigned", 2)], "assigned")
+        await bus.delete_topic("t")
+        await eventually(lambda: told.counts[1:] == [("lost", 2)], "lost")
+        assert consumer.assignment() == frozenset()
+        await bus.create_topics([TopicSpec(name="t", partitions=3)])
+        await eventually(lambda: told.counts[2:] == [("assigned", 3)], "assigned again")
+        await bus.publish([NewRecord("t", b"new", partition=1)])
+        fetched = await consumer.fetch(wait_s=5.0)
+        assert [record.value for records in fetched.values() for record in records] == [b"new"]
+
+
+async def test_a_static_member_replaces_its_predecessor(bus: EmbeddedBus, folder: Path) -> None:
+    first, second = Recorder(), Recorder()
+    async with (
+        EmbeddedBus(folder, clock=CLOCK) as other,
+        bus.subscribe("g", ["t"], listener=first, member="worker-1") as old,
+    ):
+        await eventually(lambda: first.counts == [("assigned", 2)], "the first has them")
+        async with other.subscribe("g", ["t"], listener=second, member="worker-1") as new:
+            await eventually(lambda: second.counts == [("assigned", 2)], "the second has them")
+            await eventually(lambda: first.counts[1:] == [("lost", 2)], "the first lost them")
+            with pytest.raises(FencedError):
+                await old.commit(offsets={TopicPartition("t", 0): 0})
+            await new.commit(offsets={TopicPartition("t", 0): 0})
+
+
+async def test_an_idle_bus_uses_almost_no_processor_time(bus: EmbeddedBus) -> None:
+    async with contextlib.AsyncExitStack() as stack:
+        consumers = [await stack.enter_async_context(bus.assign([TopicPartition("t", n % 2)])) for n in range(20)]
+        before_s = time.process_time()
+        assert await asyncio.gather(*(consumer.fetch(wait_s=2.0) for consumer in consumers)) == [{}] * 20
+        assert time.process_time() - before_s < 0.1
+
+
+async def test_an_error_in_on_revoked_does_not_delay_the_rebalance(bus: EmbeddedBus) -> None:
+    class Failing(Recorder):
+        async def on_revoked(self, partitions: Sequence[TopicPartition]) -> None:
+            raise ValueError("the listener is broken")
+
+    async with waiting.member(bus, "g", ["t"], 2, listener=Failing()) as one, waiting.member(bus, "g", ["t"], 1):
+        with pytest.raises(ValueError, match="broken"):
+            await one.fetch(wait_s=1.0)
+        assert await one.fetch(wait_s=0.01) == {}

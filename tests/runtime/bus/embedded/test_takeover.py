@@ -1,0 +1,336 @@
+"""Several processes on one bus whose owner ends or does not respond."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import os
+import signal
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+
+import pytest
+from tests.runtime.bus.embedded import program
+from tests.runtime.bus.embedded.processes import Processes, owner_pid
+from tests.support import waiting
+from tests.support.listener import Recorder
+from tests.support.waiting import eventually
+
+from sixfold import clock as clocks
+from sixfold.bus import embedded
+from sixfold.bus.base import BusUnavailableError, FencedError, NewRecord, Offsets, TopicPartition
+from sixfold.bus.embedded import connection, protocol, record_batch
+from sixfold.bus.embedded.bus import EmbeddedBus
+from sixfold.bus.embedded.client import TopicCache
+
+CLOCK = clocks.SystemClock()
+KILLS = 3
+
+
+async def _read_all(folder: Path) -> tuple[list[str], dict[TopicPartition, Offsets]]:
+    partitions = [TopicPartition(program.TOPIC, number) for number in range(program.PARTITIONS)]
+    async with EmbeddedBus(folder, clock=CLOCK) as bus, bus.assign(partitions) as consumer:
+        ranges = {partition: await bus.offsets(partition) for partition in partitions}
+        values: list[str] = []
+        total = sum(found.end for found in ranges.values())
+        while len(values) < total:
+            for records in (await consumer.fetch(wait_s=5.0)).values():
+                values += [record.value.decode() for record in records if record.value is not None]
+        return values, ranges
+
+
+async def test_killing_the_owner_repeatedly_loses_no_acknowledged_record(processes: Processes, folder: Path) -> None:
+    for role in ("idle", "publish", "publish", "consume", "consume"):
+        await processes.start(role)
+    for _ in range(KILLS):
+        before = len(processes.all_notes("acknowledged")), len(processes.all_notes("committed"))
+        await eventually(
+            lambda before=before: (
+                len(processes.all_notes("acknowledged")) > before[0] + 20  # type: ignore[misc]
+                and len(processes.all_notes("committed")) > before[1] + 5
+            ),
+            "publishers and consumers go on",
+        )
+        role, _ = await processes.kill_owner()
+        await processes.start(role)
+    await processes.stop("publish")
+    acknowledged = [value for note in processes.all_notes("acknowledged") for value in note["acknowledged"]]
+    values, ranges = await _read_all(folder)
+    assert not set(acknowledged) - set(values), "acknowledged, but lost"
+    assert not [value for value, count in Counter(values).items() if count > 1], "stored twice by a retry"
+
+    async with EmbeddedBus(folder, clock=CLOCK) as bus:
+
+        async def all_committed() -> bool:
+            return await bus.committed(program.GROUP) == {partition: found.end for partition, found in ranges.items()}
+
+        await eventually(all_committed, "the consumers go on to the end")
+    await processes.stop("consume", "idle")
+
+    commits: dict[int, list[tuple[float, int]]] = defaultdict(list)
+    for note in processes.all_notes("committed"):
+        partition, offset = note["committed"]
+        commits[partition].append((note["at"], offset))
+    for partition, found in commits.items():
+        offsets = [offset for _, offset in sorted(found)]
+        assert offsets == sorted(offsets), f"the committed offset of partition {partition} went back"
+
+
+async def test_after_all_processes_were_killed_a_new_member_starts_at_once(processes: Processes, folder: Path) -> None:
+    """While one lives, the new member waits for it."""
+    patient = embedded.Settings(takeover_grace_s=60.0)
+    await processes.start("idle")
+    await processes.start("consume")
+    await processes.start("publish")
+    await eventually(lambda: len(processes.all_notes("committed")) > 3, "the consumer consumes")
+    processes.close()
+    async with (
+        EmbeddedBus(folder, clock=CLOCK, settings=patient) as bus,
+        bus.subscribe(program.GROUP, [program.TOPIC]) as consumer,
+    ):
+        await eventually(lambda: len(consumer.assignment()) == program.PARTITIONS, "the member has all partitions")
+
+
+async def test_a_member_keeps_its_partitions_when_the_owner_changes(processes: Processes, folder: Path) -> None:
+    await processes.start("idle")
+    listener = Recorder()
+    async with (
+        EmbeddedBus(folder, clock=CLOCK) as bus,
+        bus.subscribe(program.GROUP, [program.TOPIC], listener=listener) as consumer,
+    ):
+        await eventually(lambda: len(consumer.assignment()) == program.PARTITIONS, "the member has all partitions")
+        held = consumer.assignment()
+        await processes.kill_owner()
+        await consumer.commit(offsets=dict.fromkeys(held, 0))
+        assert consumer.assignment() == held
+        assert listener.counts == [("assigned", program.PARTITIONS)]
+
+
+TOPIC = program.TOPIC
+PARTITION = TopicPartition(TOPIC, 0)
+IMPATIENT = embedded.Settings(connect_timeout_s=0.5)
+SOON_S = 10.0
+"""Much more than the timeout, for a busy machine."""
+
+
+def record(text: str = "v", size: int = 0) -> NewRecord:
+    return NewRecord(TOPIC, text.encode() + bytes(size), partition=0)
+
+
+@pytest.fixture
+async def stopped(processes: Processes, folder: Path) -> AsyncIterator[Callable[[signal.Signals], None]]:
+    """Another process owns the bus. The fixture sends signals to it."""
+    await processes.start("idle")
+    pid = owner_pid(folder)
+    assert pid is not None
+
+    def send(number: signal.Signals) -> None:
+        os.kill(pid, number)
+        if number == signal.SIGSTOP:
+            os.waitpid(pid, os.WUNTRACED)
+
+    yield send
+    for _, process in processes.running.values():
+        process.send_signal(signal.SIGCONT)
+
+
+async def test_calls_to_a_stopped_owner_fail_in_time(stopped: Callable[[signal.Signals], None], folder: Path) -> None:
+    async with EmbeddedBus(folder, clock=CLOCK, settings=IMPATIENT) as bus:
+        await bus.topics()
+        stopped(signal.SIGSTOP)
+        async with asyncio.timeout(SOON_S):
+            with pytest.raises(BusUnavailableError, match=f"process {owner_pid(folder)} .*not responded for 0.5 s"):
+                await bus.topics()
+            with pytest.raises(BusUnavailableError, match="may or may not be stored"):
+                await bus.publish([record(size=900_000) for _ in range(5)])
+            with pytest.raises(BusUnavailableError, match="Nothing was sent"):
+                await bus.publish([record()])
+        stopped(signal.SIGCONT)
+        await waiting.eventually(lambda: answered(bus.topics()), "it answers again")
+
+
+async def test_a_fetch_survives_a_stopped_owner(stopped: Callable[[signal.Signals], None], folder: Path) -> None:
+    async with (
+        EmbeddedBus(folder, clock=CLOCK) as patient,
+        EmbeddedBus(folder, clock=CLOCK, settings=IMPATIENT) as bus,
+        bus.assign([PARTITION]) as consumer,
+    ):
+        stopped(signal.SIGSTOP)
+        async with asyncio.timeout(SOON_S):
+            assert await consumer.fetch(wait_s=0.1) == {}
+            with pytest.raises(BusUnavailableError):
+                await bus.topics()
+        poll = asyncio.create_task(consumer.fetch(wait_s=waiting.DEADLINE_S))
+        stopped(signal.SIGCONT)
+        await patient.publish([record()])
+        assert [each.value for each in (await poll)[PARTITION]] == [b"v"]
+
+
+async def test_a_member_whose_subscribe_timed_out_has_no_partition(
+    stopped: Callable[[signal.Signals], None], folder: Path
+) -> None:
+    async with (
+        EmbeddedBus(folder, clock=CLOCK) as patient,
+        EmbeddedBus(folder, clock=CLOCK, settings=IMPATIENT) as bus,
+    ):
+        await bus.topics()
+        stopped(signal.SIGSTOP)
+        async with asyncio.timeout(SOON_S):
+            with pytest.raises(BusUnavailableError, match="has not responded"):
+                await bus.subscribe("g", [TOPIC]).__aenter__()
+        stopped(signal.SIGCONT)
+        async with patient.subscribe("g", [TOPIC]) as consumer:
+            await waiting.assigned(consumer, program.PARTITIONS)
+
+
+@pytest.mark.parametrize("then", [signal.SIGCONT, signal.SIGKILL], ids=["it goes on", "it is killed"])
+async def test_a_commit_with_unknown_outcome_is_stored_once(
+    stopped: Callable[[signal.Signals], None], folder: Path, then: signal.Signals
+) -> None:
+    async with EmbeddedBus(folder, clock=CLOCK, settings=IMPATIENT) as bus:
+        await bus.publish([record("input")])
+        async with bus.assign([PARTITION], group="g") as consumer:
+            records, state = [record("output")], {("table", 0): {b"key": b"row"}}
+            stopped(signal.SIGSTOP)
+            async with asyncio.timeout(SOON_S):
+                for _ in range(2):
+                    with pytest.raises(BusUnavailableError, match="may or may not be stored"):
+                        await consumer.commit(records=records, state=state, offsets={PARTITION: 1})
+            stopped(then)
+            again = functools.partial(consumer.commit, records=records, state=state, offsets={PARTITION: 1})
+            await waiting.eventually(lambda: answered(again()), "the settle is answered")
+            more = functools.partial(consumer.commit, records=[record("next")], offsets={PARTITION: 2})
+            await waiting.eventually(lambda: answered(more()), "the next one is, too")
+            found = await waiting.collect(consumer, 3)
+            assert [each.value for each in found] == [b"input", b"output", b"next"]
+            assert (await bus.offsets(PARTITION)).end == 3
+            assert await consumer.get_row("table", 0, b"key") == b"row"
+
+
+async def answered(call: Awaitable[object]) -> bool:
+    try:
+        await call
+    except BusUnavailableError:
+        return False
+    return True
+
+
+class Time:
+    """The time of the running loop, controlled by the test."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.now_s = asyncio.get_running_loop().time()
+        monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: self.now_s)
+
+    async def advance(self, seconds: float) -> None:
+        self.now_s += seconds
+        for _ in range(3):
+            await asyncio.sleep(0)
+
+
+async def test_a_busy_owner_that_answers_others_is_not_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    time = Time(monkeypatch)
+    waiting_calls = connection.Calls(10.0, lambda: "process 1")
+    waiting_calls.heard()
+    call = waiting_calls.add(protocol.ListTopics(id=1))
+    reply = asyncio.create_task(waiting_calls.reply(call))
+    for _ in range(10):
+        await time.advance(6.0)
+        waiting_calls.heard()
+    assert not reply.done()
+    await time.advance(11.0)
+    with pytest.raises(BusUnavailableError, match="process 1, has not responded for 10 s"):
+        await reply
+    assert not waiting_calls
+
+
+async def test_a_call_is_given_up_after_several_owners_ended() -> None:
+    """It may be what ends them."""
+    waiting_calls = connection.Calls(10.0, lambda: "process 1")
+    call = waiting_calls.add(protocol.ListTopics(id=1))
+    reply = asyncio.create_task(waiting_calls.reply(call))
+    sent = 1 + sum(len(list(waiting_calls.resend())) for _ in range(10))
+    assert sent == connection.SENDS_MAX
+    with pytest.raises(BusUnavailableError, match="5 owners of the bus ended"):
+        await reply
+    waiting_calls.close()
+
+
+@pytest.fixture
+async def client(bus: EmbeddedBus, folder: Path) -> AsyncIterator[connection.BrokerConnection]:
+    opened = connection.BrokerConnection(folder, embedded.Settings(), CLOCK)
+    await opened.open()
+    yield opened
+    await opened.close()
+
+
+async def ids(client: connection.BrokerConnection) -> tuple[int, ...]:
+    return (await TopicCache(client, embedded.Settings(), CLOCK).topic("t")).partitions
+
+
+def batch(partition: int, *values: bytes) -> protocol.Batch:
+    encoded = [record_batch.encode_record(NewRecord("t", value), 1) for value in values]
+    return protocol.Batch(partition, len(encoded), 1, max(map(len, encoded)), record_batch.payload(encoded))
+
+
+def write(client: connection.BrokerConnection, *found: protocol.Batch, **fields: object) -> protocol.Write:
+    return protocol.Write(
+        producer=client.producer,
+        sent_ms=clocks.now_ms(CLOCK),
+        batches=list(found),
+        **fields,  # type: ignore[arg-type]
+    )
+
+
+async def again(client: connection.BrokerConnection, request: protocol.Write) -> list[int]:
+    sequence, link_next = request.sequence, client._sequence
+    client._sequence = iter([sequence])  # type: ignore[assignment]
+    request.retry = True
+    try:
+        return (await client.call(request, protocol.Written)).bases
+    finally:
+        client._sequence = link_next
+
+
+async def test_a_retry_of_a_stored_write_returns_the_same_offsets(
+    bus: EmbeddedBus, client: connection.BrokerConnection
+) -> None:
+    one, two = await ids(client)
+    await client.write([batch(one, b"earlier")])
+    request = write(client, batch(one, b"a", b"b"), batch(two, b"c"), batch(one, b"d"))
+    first = (await client.call(request, protocol.Written)).bases
+    await bus.publish([NewRecord("t", b"other", partition=0), NewRecord("t", b"other", partition=1)])
+    await client.write([batch(one, b"later")])
+    assert await again(client, request) == first == [1, 0, 3]
+    assert [(await bus.offsets(TopicPartition("t", number))).end for number in (0, 1)] == [6, 2]
+
+
+async def test_a_retry_of_a_lost_write_is_stored(bus: EmbeddedBus, client: connection.BrokerConnection) -> None:
+    (one, _) = await ids(client)
+    await client.write([batch(one, b"earlier")])
+    request = write(client, batch(one, b"a"))
+    request.sequence = 1000
+    assert await again(client, request) == [1]
+
+
+async def test_a_retry_does_not_undo_a_later_commit(bus: EmbeddedBus, client: connection.BrokerConnection) -> None:
+    (partition, _) = await ids(client)
+    first = write(client, group="g", offsets=[(partition, 5)], state=[protocol.State("s", 0, b"k", b"at 5")])
+    second = write(client, group="g", offsets=[(partition, 9)], state=[protocol.State("s", 0, b"k", b"at 9")])
+    await client.call(first, protocol.Written)
+    await client.call(second, protocol.Written)
+    await again(client, first)
+    assert await bus.committed("g") == {TopicPartition("t", 0): 9}
+    async with bus.assign([TopicPartition("t", 0)], group="g") as consumer:
+        assert await consumer.get_row("s", 0, b"k") == b"at 9"
+
+
+async def test_the_owner_fences_a_member_that_missed_a_rebalance(
+    bus: EmbeddedBus, client: connection.BrokerConnection
+) -> None:
+    (partition, _) = await ids(client)
+    async with waiting.member(bus, "g", ["t"], 2):
+        with pytest.raises(FencedError, match="nothing was committed"):
+            await client.write([batch(partition, b"zombie")], consumer=1, group="g", offsets=[(partition, 7)])
+    assert (await bus.committed("g"), await bus.offsets(TopicPartition("t", 0))) == ({}, (0, 0))

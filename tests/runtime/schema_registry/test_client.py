@@ -1,0 +1,221 @@
+"""The client of a schema registry."""
+
+from __future__ import annotations
+
+import base64
+import dataclasses
+import ssl
+import uuid
+from pathlib import Path
+from typing import Any
+
+import pytest
+from tests.functions.schema_registry import local_server
+from tests.runtime.schema_registry.stub_server import Answer, answering
+from tests.support import authorities, brokers, buses
+
+from sixfold import errors
+from sixfold.files import system_file
+from sixfold.schema_registry import IncompatibleError, NotRegisteredError, RegistryError, RegistryUnavailableError
+from sixfold.schema_registry.client import RegistryClient
+from sixfold.schema_registry.settings import Identifier, RegistrySettings, Strategy, from_environment, subject_of
+from sixfold_events import avro, canonical
+
+SCHEMA = {"type": "record", "name": "Order", "namespace": "shop", "fields": [{"name": "id", "type": "string"}]}
+WIDER = {**SCHEMA, "fields": [*SCHEMA["fields"], {"name": "note", "type": "string", "default": ""}]}
+NEEDED = {**SCHEMA, "fields": [*SCHEMA["fields"], {"name": "price", "type": "long"}]}
+FOUND = Answer(200, {"schema": canonical.text(SCHEMA)})
+AWAY = Answer(503, {"error_code": 50301, "message": "no leader"})
+
+
+def quick(*urls: str, **changes: Any) -> RegistrySettings:
+    return dataclasses.replace(RegistrySettings(urls=urls, backoff_s=0.0, timeout_s=5.0), **changes)
+
+
+async def test_the_client_supports_all_operations_of_a_registry(tmp_path: Path) -> None:
+    async with (
+        local_server.served(buses.Place("embedded:", tmp_path)) as served,
+        RegistryClient(quick(served.url, user="me", password=served.token)) as client,
+    ):
+        first = await client.register("order/value", SCHEMA)
+        assert first == (avro.fingerprint(SCHEMA), 1, canonical.guid(canonical.text(SCHEMA)))
+        assert await client.lookup("order/value", SCHEMA) == first
+        assert first.guid is not None
+        assert await client.schema(first.id) == await client.schema(first.guid) == SCHEMA
+        assert await client.problems("order/value", WIDER) == []
+        assert await client.problems("not there", WIDER) == []
+        assert "price has no default" in (await client.problems("order/value", NEEDED))[0]
+        with pytest.raises(IncompatibleError, match="price has no default"):
+            await client.register("order/value", NEEDED)
+        await served.ask("PUT", "/config/order%2Fvalue", {"compatibility": "NONE"})
+        assert await client.compatibility("order/value") == "NONE"
+        assert await client.compatibility() == await client.compatibility("other") == "BACKWARD"
+        assert (await client.register("order/value", NEEDED)).version == 2
+        assert await client.subjects() == await client.subjects("order/") == ["order/value"]
+        assert await client.versions("order/value") == [1, 2]
+        assert await client.version("order/value", 1) == ("order/value", 1, first.id, SCHEMA)
+        assert (await client.version("order/value")).schema == NEEDED
+        await client.delete_version("order/value", 1)
+        assert await client.delete_subject("order/value") == [2]
+        assert await client.delete_subject("order/value", permanent=True) == [1, 2]
+
+
+async def test_the_registry_of_the_gateway_is_found_automatically(tmp_path: Path) -> None:
+    async with RegistryClient(quick("embedded:"), data_dir=tmp_path) as client:
+        with pytest.raises(RegistryUnavailableError, match="sixfold up"):
+            await client.subjects()
+        async with local_server.served(buses.Place("embedded:", tmp_path)) as served:
+            url = served.url.removesuffix("/registry")
+            system_file.write(tmp_path, system_file.System(pid=1, bus_url="embedded:", gateway_url=url))
+            assert await client.subjects() == []
+
+
+async def test_a_schema_is_requested_once() -> None:
+    async with answering(FOUND) as app, RegistryClient(quick(app.url + "/registry/")) as client:
+        guid = uuid.uuid4()
+        for identifier in (7, guid, 7, guid):
+            assert await client.schema(identifier) == SCHEMA
+        paths = [request.url.path for request in app.requests]
+        assert paths == ["/registry/schemas/ids/7", f"/registry/schemas/guids/{guid}"]
+
+
+async def test_credentials_are_sent_as_configured() -> None:
+    async with answering(FOUND) as app:
+        async with RegistryClient(quick(app.url, user="me", password="päss:word")) as client:
+            await client.subjects()
+        async with RegistryClient(quick(app.url, user="me", password="x", token="t0ken")) as client:
+            await client.subjects()
+        basic, bearer = (request.headers["authorization"] for request in app.requests)
+        assert base64.b64decode(basic.removeprefix("Basic ")).decode() == "me:päss:word"
+        assert bearer == "Bearer t0ken"
+
+
+async def test_tls_uses_the_configured_certificates(tmp_path: Path) -> None:
+    authority = authorities.Authority(tmp_path)
+    ca = str(authority.certificate)
+    server = dict(zip(("ssl_certfile", "ssl_keyfile"), map(str, authority.sign("server", "127.0.0.1")), strict=True))
+    async with answering(FOUND, **server) as app:
+        async with RegistryClient(quick(app.url, ca_file=ca)) as client:
+            assert await client.schema(7) == SCHEMA
+        async with RegistryClient(quick(app.url)) as client:
+            with pytest.raises(RegistryUnavailableError, match="certificate"):
+                await client.schema(7)
+    async with answering(FOUND, ssl_ca_certs=ca, ssl_cert_reqs=ssl.CERT_REQUIRED, **server) as app:
+        ours = dict(zip(("certificate_file", "key_file"), map(str, authority.sign("client")), strict=True))
+        async with RegistryClient(quick(app.url, ca_file=ca, **ours)) as client:
+            assert await client.schema(7) == SCHEMA
+        async with RegistryClient(quick(app.url, ca_file=ca)) as client:
+            with pytest.raises(RegistryUnavailableError):
+                await client.schema(7)
+    async with RegistryClient(quick("https://127.0.0.1:1", ca_file=str(tmp_path / "no.pem"))) as client:
+        with pytest.raises(errors.UsageError, match="certificates"):
+            await client.schema(7)
+
+
+async def test_a_busy_registry_is_asked_again() -> None:
+    async with answering(AWAY, AWAY, FOUND) as app, RegistryClient(quick(app.url)) as client:
+        assert await client.schema(7) == SCHEMA
+        assert len(app.requests) == 3
+    async with answering(AWAY) as app, RegistryClient(quick(app.url, attempts_max=3)) as client:
+        with pytest.raises(RegistryUnavailableError, match="503: no leader"):
+            await client.schema(7)
+        assert len(app.requests) == 3
+
+
+async def test_another_registry_replaces_an_unreachable_one() -> None:
+    gone = f"http://127.0.0.1:{brokers.free_port()}"
+    async with answering(FOUND) as app, RegistryClient(quick(gone, app.url, attempts_max=2)) as client:
+        assert await client.schema(7) == await client.schema(8) == SCHEMA
+        assert len(app.requests) == 2
+    async with RegistryClient(quick(gone, attempts_max=1)) as client:
+        with pytest.raises(RegistryUnavailableError, match=f"registry at {gone}"):
+            await client.schema(7)
+
+
+@pytest.mark.parametrize(
+    ("answer", "kind", "said"),
+    [
+        (Answer(404, {"error_code": 40403, "message": "Schema 7 not found"}), NotRegisteredError, "Schema 7"),
+        (Answer(404, {"error_code": 404, "message": "HTTP 404"}), RegistryError, "rejected GET /schemas/ids/7"),
+        (Answer(401, b"who are you"), RegistryError, "SIXFOLD_REGISTRY_USER"),
+        (Answer(403, {"error_code": 40301, "message": "not yours"}), RegistryError, "not yours"),
+        (Answer(422, {"error_code": 42201, "message": "bad"}), RegistryError, "42201: bad"),
+        (Answer(409, {"error_code": 409, "message": "breaks"}), IncompatibleError, "breaks"),
+        (Answer(200, b"<html>"), RegistryError, "check its URL"),
+        (Answer(200, {"schema": "{}", "schemaType": "JSON"}), RegistryError, "type JSON"),
+        (Answer(200, {"schema": '"x"', "references": [{"name": "x"}]}), RegistryError, "references"),
+        (Answer(200, {"schema": "{"}), RegistryError, "returned an invalid"),
+    ],
+)
+async def test_a_rejection_is_reported_with_a_solution(answer: Answer, kind: type[Exception], said: str) -> None:
+    async with answering(answer) as app, RegistryClient(quick(app.url)) as client:
+        with pytest.raises(kind, match=said) as caught:
+            await client.schema(7)
+        assert len(app.requests) == 1
+        if answer.status != 200:
+            assert isinstance(caught.value, RegistryError)
+            assert caught.value.status == answer.status
+
+
+def test_the_environment_selects_the_registry(tmp_path: Path) -> None:
+    secret = tmp_path / "password"
+    secret.write_text("hunter2\n")
+    found = from_environment(
+        {
+            "SIXFOLD_REGISTRY_URL": "https://a:8081/, https://me:p%40ss@b/path/?x=1",
+            "SIXFOLD_REGISTRY_CA_FILE": "ca.pem",
+            "SIXFOLD_REGISTRY_CERTIFICATE_FILE": "me.pem",
+            "SIXFOLD_REGISTRY_KEY_FILE": "me.key",
+            "SIXFOLD_REGISTRY_AUTO_REGISTER": "False",
+            "SIXFOLD_REGISTRY_SUBJECTS": "topic",
+            "SIXFOLD_REGISTRY_IDENTIFIER": "header",
+        }
+    )
+    assert found == RegistrySettings(
+        urls=("https://a:8081", "https://b/path"),
+        user="me",
+        password="p@ss",
+        ca_file="ca.pem",
+        certificate_file="me.pem",
+        key_file="me.key",
+        auto_register=False,
+        subjects=Strategy.TOPIC,
+        identifier=Identifier.HEADER,
+    )
+    files = {"SIXFOLD_REGISTRY_USER": "me", "SIXFOLD_REGISTRY_PASSWORD_FILE": str(secret)}
+    assert from_environment(files).password == "hunter2"
+    assert from_environment({"SIXFOLD_REGISTRY_TOKEN_FILE": str(secret)}).token == "hunter2"
+    assert from_environment({}) == RegistrySettings()
+    assert "hunter2" not in repr(from_environment(files))
+
+
+@pytest.mark.parametrize(
+    ("environ", "said"),
+    [
+        ({"URL": "ftp://a"}, "expected http://HOST:PORT"),
+        ({"URL": "http://"}, "expected http://HOST:PORT"),
+        ({"URL": " , "}, "no schema registry is given"),
+        ({"AUTO_REGISTER": "maybe"}, "expected true or false"),
+        ({"SUBJECTS": "type"}, "topic, record, topic-record"),
+        ({"ULR": "http://a"}, "SIXFOLD_REGISTRY_ULR is not a setting"),
+        ({"IDENTIFIER": "guid"}, "prefix, header"),
+        ({"TOKEN_FILE": "/no/such"}, "cannot read"),
+        ({"TOKEN_FILE": "/no/such", "TOKEN": "x"}, "both set"),
+    ],
+)
+def test_an_invalid_setting_is_rejected(environ: dict[str, str], said: str) -> None:
+    with pytest.raises(errors.UsageError, match=said):
+        from_environment({f"SIXFOLD_REGISTRY_{name}": value for name, value in environ.items()})
+
+
+def test_a_client_without_a_registry_is_an_error() -> None:
+    with pytest.raises(errors.UsageError, match="SIXFOLD_REGISTRY_URL"):
+        RegistryClient(RegistrySettings())
+
+
+@pytest.mark.parametrize(
+    ("strategy", "subject"),
+    [(Strategy.TOPIC, "orders-value"), (Strategy.RECORD, "shop.Order"), (Strategy.TOPIC_RECORD, "orders-shop.Order")],
+)
+def test_the_strategy_determines_the_subject(strategy: Strategy, subject: str) -> None:
+    assert subject_of(strategy, "orders", SCHEMA) == subject

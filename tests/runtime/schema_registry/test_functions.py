@@ -1,0 +1,400 @@
+"""Schemas of a registry in functions, and logical types."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import datetime
+import decimal
+import io
+import json
+import types
+import uuid
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import fastavro
+import msgspec
+import pytest
+from confluent_kafka.schema_registry import dual_schema_id_deserializer
+from confluent_kafka.schema_registry.json_schema import JSONDeserializer
+from confluent_kafka.schema_registry.protobuf import ProtobufDeserializer
+from confluent_kafka.serialization import MessageField, SerializationContext
+from tests.functions.schema_registry import local_server
+from tests.runtime.cli.commands import Sixfold
+from tests.runtime.schema_registry.stub_server import Answer, answering
+from tests.support import brokers, buses, orders_pb2
+from tests.support.waiting import deliver
+
+from sixfold import Batch, BatchContext, Context, Event, Retry, function
+from sixfold import clock as clocks
+from sixfold.bus import NewRecord
+from sixfold.function import AnyFunction
+from sixfold.process import Process
+from sixfold.schema_registry import IncompatibleError, NotRegisteredError, RegistryError
+from sixfold.schema_registry.resolver import SchemaResolver, open_schemas
+from sixfold.testing import Harness
+from sixfold_events import avro, canonical
+from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.types.system import ScheduleFired
+
+RETRY = Retry(attempts_max=100, backoff_s=0.01, backoff_max_s=0.05)
+
+
+class Placed(Event, type="registry.placed", key="order_id"):
+    order_id: str
+    note: str = ""
+
+
+class Accepted(Event, type="registry.accepted", key="order_id"):
+    order_id: str
+
+
+def answering_with(result: Any, name: str, **options: Any) -> AnyFunction:
+    @function(on=Placed, emits=result, name=name, **options)
+    async def answer(order: Placed, ctx: Context) -> None:
+        ctx.emit(result(order_id=order.order_id))
+
+    return answer
+
+
+one = answering_with(Accepted, "registry-one", retry=RETRY)
+some = answering_with(Accepted, "registry-some", filter={"value": {"order_id": ["o-1"]}})
+
+
+@function(on=Placed, emits=[Accepted], name="registry-many", retry=RETRY, batch=Batch(size=10, window_s=0))
+async def many(orders: list[Placed], ctx: BatchContext) -> None:
+    for each, order in zip(ctx, orders, strict=True):
+        each.emit(Accepted(order_id=order.order_id))
+
+
+FOREIGN: dict[str, Any] = {
+    "type": "record",
+    "name": "Placed",
+    "fields": [{"name": "order_id", "type": "string"}, {"name": "colour", "type": "string"}],
+}
+BODY = b"\x06o-1\x06red"
+
+
+def foreign(frame: avro.SchemaIdPrefix) -> NewRecord:
+    headers = [("ce_type", b"registry.placed"), ("ce_id", b"1"), *frame.headers]
+    return NewRecord("registry.placed", frame.prefix + BODY, headers=headers)
+
+
+@pytest.fixture
+async def registry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[local_server.Served]:
+    async with local_server.served(buses.Place("embedded:", tmp_path)) as served:
+        monkeypatch.setenv("SIXFOLD_REGISTRY_URL", served.url)
+        monkeypatch.setenv("SIXFOLD_REGISTRY_TOKEN", served.token)
+        yield served
+
+
+def harness(function: AnyFunction) -> Harness:
+    """A harness with the system clock, because a registry does not wait for a manual one."""
+    return Harness(function, clock=clocks.SystemClock())
+
+
+@pytest.mark.parametrize("function", [one, many, some], ids=lambda each: str(each.name))
+async def test_a_record_waits_for_its_schema_from_the_registry(
+    registry: local_server.Served, function: AnyFunction
+) -> None:
+    known = await registry.register("foreign", FOREIGN)
+    async with harness(function) as running:
+        for frame in (avro.by_id(known["id"]), avro.by_guid(uuid.UUID(known["guid"]))):
+            await running.publish_records(foreign(frame))
+        await running.until_idle()
+        assert await running.emitted(Accepted) == [Accepted(order_id="o-1")] * 2
+        assert await running.dead_letters(function) == []
+        assert running.worker(function).counters.failures == 0
+
+
+@pytest.mark.parametrize("function", [one, many], ids=lambda each: str(each.name))
+async def test_an_unusable_schema_parks_its_records(monkeypatch: pytest.MonkeyPatch, function: AnyFunction) -> None:
+    async with answering(Answer(200, {"schema": "message A {}", "schemaType": "PROTOBUF"})) as app:
+        monkeypatch.setenv("SIXFOLD_REGISTRY_URL", app.url)
+        async with harness(function) as running:
+            await deliver(running, foreign(avro.by_id(7)))
+            [letter] = await running.dead_letters(function)
+            assert "has type PROTOBUF" in letter.error_message
+
+
+BUSY = Answer(503, {"error_code": 50301, "message": "no leader"})
+REFUSED = Answer(401, {"error_code": 401, "message": "expired"})
+UNKNOWN = Answer(404, {"error_code": 40403, "message": "Schema 7 not found"})
+
+
+@pytest.mark.parametrize("function", [one, many], ids=lambda each: str(each.name))
+@pytest.mark.parametrize("answers", [[BUSY] * 8 + [REFUSED], [UNKNOWN] * 2], ids=["away", "registered late"])
+async def test_records_wait_while_a_registry_cannot_give_their_schema(
+    monkeypatch: pytest.MonkeyPatch, function: AnyFunction, answers: list[Answer]
+) -> None:
+    """One request is made for all records of a schema."""
+    async with answering(*answers, Answer(200, {"schema": json.dumps(FOREIGN)})) as app:
+        monkeypatch.setenv("SIXFOLD_REGISTRY_URL", app.url)
+        async with harness(function) as running:
+            await deliver(running, *[foreign(avro.by_id(7))] * 20)
+            assert await running.emitted(Accepted) == [Accepted(order_id="o-1")] * 20
+            assert len(app.requests) == len(answers) + 1
+            assert await running.dead_letters(function) == []
+            assert running.worker(function).counters.failures == 0
+
+
+@pytest.mark.parametrize("identifier", ["prefix", "header"])
+async def test_emitted_events_use_the_id_of_the_registry(
+    registry: local_server.Served, monkeypatch: pytest.MonkeyPatch, identifier: str
+) -> None:
+    monkeypatch.setenv("SIXFOLD_REGISTRY_IDENTIFIER", identifier)
+    await registry.ask("PUT", "/mode", {"mode": "IMPORT"})
+    text = canonical.text(avro.schema_of(Accepted))
+    taken = {"schema": text, "id": 7, "version": 1}
+    await registry.ask("POST", "/subjects/registry.accepted-registry.Accepted/versions", taken)
+    await registry.ask("PUT", "/mode", {"mode": "READWRITE"})
+    async with harness(one) as running:
+        await (await running.process.resources.get(open_schemas)).register(one.emits)
+        await deliver(running, Placed(order_id="o-1"))
+        [record] = await running.records("registry.accepted")
+        assert record.value is not None
+        found = avro.read(record.value, record.headers)
+        assert found == ((7, 5) if identifier == "prefix" else (canonical.guid(text), 0))
+        assert await running.emitted(Accepted) == [Accepted(order_id="o-1")]
+
+
+@contextlib.asynccontextmanager
+async def writing(data_dir: Path) -> AsyncIterator[tuple[Process, SchemaResolver]]:
+    """A process and its schemas."""
+    process = Process(name="writer", data_dir=data_dir, registry=TypeRegistry([Accepted, ScheduleFired]))
+    yield process, await process.resources.get(open_schemas)
+    await process.resources.close()
+
+
+async def test_an_incompatible_type_is_rejected_before_any_write(
+    registry: local_server.Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    subject = "registry.accepted-registry.Accepted"
+    other = {**avro.schema_of(Accepted), "fields": [{"name": "order_id", "type": "long"}]}
+    await registry.register(subject, other)
+    async with writing(tmp_path) as (process, schemas):
+        with pytest.raises(IncompatibleError, match=f"sixfold schema diff registry:{subject} registry.accepted"):
+            await schemas.register([Accepted])
+        assert process.registry.frame_of(Accepted) is None
+    monkeypatch.setenv("SIXFOLD_REGISTRY_AUTO_REGISTER", "false")
+    async with writing(tmp_path) as (process, schemas):
+        with pytest.raises(NotRegisteredError, match="schema register --apply"):
+            await schemas.register([Accepted])
+        await registry.ask("PUT", "/config", {"compatibility": "NONE"})
+        known = await registry.register(subject, avro.schema_of(Accepted))
+        await schemas.register([Accepted])
+        assert process.registry.frame_of(Accepted) == avro.by_id(known["id"])
+
+
+async def test_events_of_the_system_need_no_registry(registry: local_server.Served, tmp_path: Path) -> None:
+    async with writing(tmp_path) as (_, schemas):
+        await schemas.register([ScheduleFired])
+        assert await schemas.frame(ScheduleFired) is None
+    assert await registry.ask("GET", "/subjects") == []
+
+
+async def test_a_starting_process_waits_for_its_registry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SIXFOLD_REGISTRY_URL", f"http://127.0.0.1:{brokers.free_port()}")
+    async with writing(tmp_path) as (process, schemas):
+        announcing = asyncio.create_task(schemas.register([Accepted]))
+        done, _ = await asyncio.wait([announcing], timeout=0.5)
+        assert not done
+        process.stopping.set()
+        await announcing
+        assert process.registry.frame_of(Accepted) is None
+
+
+async def test_guids_need_no_registry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SIXFOLD_REGISTRY_IDENTIFIER", "header")
+    async with harness(one) as running:
+        await (await running.process.resources.get(open_schemas)).register(one.emits)
+        await deliver(running, Placed(order_id="o-1"))
+        [record] = await running.records("registry.accepted")
+        assert avro.HEADER in dict(record.headers)
+        assert await running.emitted(Accepted) == [Accepted(order_id="o-1")]
+
+
+class Cancelled(Event, topic="shop", format=orders_pb2.OrderPlaced):
+    order_id: str
+
+
+class Shipped(Event, topic="shop", format="json-schema"):
+    order_id: str
+
+
+@pytest.mark.parametrize("identifier", ["prefix", "header"])
+@pytest.mark.parametrize(("event", "kind"), [(Cancelled, "PROTOBUF"), (Shipped, "JSON")], ids=["protobuf", "json"])
+async def test_protobuf_and_json_are_written_with_the_id_of_their_newest_schema(
+    event: Any, kind: str, identifier: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Confluent's deserializers read it. The registry must be another one, because ours has only Avro."""
+    guid = uuid.UUID(int=7)
+    version = {"subject": "shop-value", "version": 2, "id": 7, "guid": str(guid), "schemaType": kind}
+    monkeypatch.setenv("SIXFOLD_REGISTRY_SUBJECTS", "topic")
+    monkeypatch.setenv("SIXFOLD_REGISTRY_IDENTIFIER", identifier)
+    async with answering(Answer(200, version)) as app:
+        monkeypatch.setenv("SIXFOLD_REGISTRY_URL", app.url)
+        async with harness(answering_with(event, "registry-shop")) as running:
+            await (await running.process.resources.get(open_schemas)).register([event])
+            await deliver(running, Placed(order_id="o-1"))
+            [record] = await running.records("shop")
+            assert await running.emitted(event) == [event(order_id="o-1")]
+        assert app.requests[0].url.path == "/subjects/shop-value/versions/latest"
+    context = SerializationContext("shop", MessageField.VALUE, headers=list(record.headers))
+    settings = {"schema.id.deserializer": dual_schema_id_deserializer}
+    if kind == "JSON":
+        schema = json.dumps({"type": "object", "required": ["order_id"]})
+        assert JSONDeserializer(schema, conf=settings)(record.value, context) == {"order_id": "o-1"}
+    else:
+        assert ProtobufDeserializer(orders_pb2.OrderPlaced, settings)(record.value, context).order_id == "o-1"
+    schema_id = avro.read(record.value or b"", record.headers).identifier
+    assert schema_id == (7 if identifier == "prefix" else guid)
+
+
+async def test_protobuf_without_a_schema_in_the_registry_is_refused(
+    registry: local_server.Served, tmp_path: Path
+) -> None:
+    """The message names the subject. A subject with Avro schemas does not fit either."""
+    async with writing(tmp_path) as (_, schemas):
+        with pytest.raises(NotRegisteredError, match=r"no subject shop-shop\.OrderPlaced; register the \.proto file"):
+            await schemas.register([Cancelled])
+        await registry.register("shop-shop.OrderPlaced", FOREIGN)
+        with pytest.raises(RegistryError, match="type AVRO; expected PROTOBUF"):
+            await schemas.frame(Cancelled)
+
+
+async def test_the_command_line_uses_the_registry(
+    registry: local_server.Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sixfold = Sixfold(tmp_path / "data")
+    app = ("--app", str(sixfold.app))
+    order = '{"order_id": "o-1", "amount_cents": 5}'
+    publish = (*app, "publish", "order.placed", "--data", order)
+    await asyncio.to_thread(sixfold.good, *publish)
+    [subject] = await registry.ask("GET", "/subjects")
+    assert subject == "order.placed-order.OrderPlaced"
+    shown = await asyncio.to_thread(sixfold.good, *app, "tail", "order.placed", "--json")
+    assert json.loads(shown)["data"]["amount_cents"] == 5
+    await registry.ask("DELETE", f"/subjects/{subject}")
+    await registry.register(subject, {**FOREIGN, "name": "OrderPlaced", "namespace": "order"})
+    refused = await asyncio.to_thread(sixfold.bad, *publish, code=1)
+    assert "cannot write order.placed" in refused
+    monkeypatch.setenv("SIXFOLD_REGISTRY_URL", f"http://127.0.0.1:{brokers.free_port()}")
+    assert "did not answer" in await asyncio.to_thread(sixfold.bad, *publish, code=1)
+    assert "amount_cents" in await asyncio.to_thread(sixfold.good, *app, "tail", "order.placed")
+
+
+MOMENT = datetime.datetime(2014, 11, 12, 17, 0, 0, 123000, tzinfo=datetime.UTC)
+MILLIS = 1415811600123
+DAY = datetime.date(2014, 11, 12)
+MIDNIGHT = datetime.datetime(2014, 11, 12, tzinfo=datetime.UTC)
+DAYS = 16386
+TIME = datetime.time(0, 0, 1)
+NUMBER = decimal.Decimal("-12.50")
+UNSCALED = (-1250).to_bytes(2, "big", signed=True)
+IDENTITY = uuid.UUID(int=7)
+
+
+def logical(kind: str, name: str, **more: Any) -> dict[str, Any]:
+    return {"type": kind, "logicalType": name, **more}
+
+
+UUID = logical("string", "uuid")
+DECIMAL = logical("bytes", "decimal", precision=9, scale=2)
+MILLIS_TYPE = logical("long", "timestamp-millis")
+
+
+async def given(hint: Any, kind: Any, value: Any) -> tuple[list[Any], list[str]]:
+    """Values that a handler gets in a field of type `hint`, and the errors of dead letters."""
+    cls: Any = types.new_class("Reading", (Event,), exec_body=lambda body: body.update(__annotations__={"value": hint}))
+    seen = []
+
+    @function(on=cls, name="take")
+    async def take(event: Any, ctx: Context) -> None:
+        seen.append(event.value)
+
+    fields = [{"name": "unread", "type": UUID}, {"name": "value", "type": kind}]
+    schema: Any = fastavro.parse_schema({"type": "record", "name": "events.Reading", "fields": fields})
+    body = io.BytesIO()
+    fastavro.schemaless_writer(body, schema, {"unread": IDENTITY, "value": value})
+    async with Harness(take) as harness:
+        harness.process.registry.learn(77, schema)
+        frame = avro.by_id(77).prefix
+        await deliver(harness, NewRecord("reading", frame + body.getvalue(), headers=[("ce_type", b"reading")]))
+        return seen, [letter.error_message for letter in await harness.dead_letters(take)]
+
+
+class Line(msgspec.Struct):
+    sku: str
+    at: datetime.datetime
+    more: dict[str, int] = {}
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "hint", "expected"),
+    [
+        (UUID, IDENTITY, str, str(IDENTITY)),
+        (["null", UUID], IDENTITY, str | None, str(IDENTITY)),
+        (["null", UUID], None, str | None, None),
+        (MILLIS_TYPE, MOMENT, int, MILLIS),
+        (logical("long", "timestamp-micros"), MOMENT, int, MILLIS * 1000),
+        (logical("long", "timestamp-micros"), MOMENT, int | None, MILLIS * 1000),
+        (logical("long", "timestamp-nanos"), MILLIS * 1_000_000 + 999, datetime.datetime, MOMENT),
+        (logical("long", "timestamp-nanos"), 5, int, 5),
+        (logical("int", "date"), DAY, int, DAYS),
+        (logical("int", "date"), DAY, datetime.datetime, MIDNIGHT),
+        (logical("int", "time-millis"), TIME, int, 1000),
+        (logical("long", "time-micros"), TIME, int, 1_000_000),
+        (DECIMAL, NUMBER, bytes, UNSCALED),
+        (DECIMAL, NUMBER, str, "-12.50"),
+        (MILLIS_TYPE, MOMENT, datetime.datetime, MOMENT),
+        (MILLIS_TYPE, MOMENT, float, float(MILLIS)),
+        ({"type": "array", "items": UUID}, [IDENTITY], list[str], [str(IDENTITY)]),
+        ({"type": "map", "values": ["null", MILLIS_TYPE]}, {"a": MOMENT}, dict[str, int | None], {"a": MILLIS}),
+        (
+            {
+                "type": "array",
+                "items": {
+                    "type": "record",
+                    "name": "Line",
+                    "fields": [
+                        {"name": "at", "type": logical("long", "timestamp-nanos")},
+                        {"name": "more", "type": {"type": "map", "values": logical("int", "date")}},
+                        {"name": "sku", "type": UUID},
+                    ],
+                },
+            },
+            [{"at": MILLIS * 1_000_000, "more": {"day": DAY}, "sku": IDENTITY}],
+            list[Line],
+            [Line(str(IDENTITY), MOMENT, {"day": DAYS})],
+        ),
+    ],
+)
+async def test_a_value_with_a_logical_type_fits_a_plain_field(kind: Any, value: Any, hint: Any, expected: Any) -> None:
+    assert await given(hint, kind, value) == ([expected], [])
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "found"),
+    [("long", 5, "found none, so its unit is unknown"), (logical("long", "time-micros"), TIME, "found time-micros")],
+)
+async def test_a_number_without_a_unit_is_rejected_for_a_datetime(kind: Any, value: Any, found: str) -> None:
+    seen, errors = await given(datetime.datetime, kind, value)
+    assert not seen
+    assert len(errors) == 1
+    assert "value is a long, but a datetime needs the logicalType timestamp-millis" in errors[0]
+    assert found in errors[0]
+    assert "declare the field as int" in errors[0]
+
+
+async def test_a_huge_decimal_is_rejected_as_text() -> None:
+    """The conversion would block all other events; as bytes it is accepted."""
+    kind = logical("bytes", "decimal", precision=3_000, scale=0)
+    long = decimal.Decimal(2**8_000)
+    with decimal.localcontext(prec=3_000):
+        seen, errors = await given(str, kind, long)
+        assert await given(bytes, kind, long) == ([(2**8_000).to_bytes(1_001, "big")], [])
+    assert not seen
+    assert "a decimal with 1,001 bytes" in errors[0]

@@ -1,0 +1,360 @@
+"""Batches, and large outputs, rows and timers."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import datetime
+import random
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from tests.runtime.sample_events import ONE, Bill, Order, beside, orders, until_committed
+from tests.support.waiting import deliver, eventually
+from tests.support.wrapped import WrappedBus
+
+from sixfold import Batch, BatchContext, Context, Event, PermanentError, Retry, TemporaryError, function
+from sixfold.bus import BusUnavailableError, NewRecord, TopicPartition, TopicSpec
+from sixfold.bus.base import ROW_BYTES_MAX
+from sixfold.function import Ordering
+from sixfold.testing import LIMITS, Harness, ManualClock
+
+QUICK = Retry(attempts_max=3, backoff_s=0.1, jitter=0)
+
+
+class Item(Event, topic="shop.orders", key="group"):
+    number: int
+    group: str = "g"
+
+
+async def test_a_batch_ends_at_its_size_or_its_window() -> None:
+    seen: list[tuple[float, list[int]]] = []
+
+    @function(on=Order, batch=Batch(size=4, window_s=5))
+    async def take(orders: list[Order], ctx: BatchContext) -> None:
+        seen.append((ctx.clock.monotonic(), [order.number for order in orders]))
+        assert [record.offset for record in ctx.records] == [order.number for order in orders]
+
+    async with Harness(take, topics=ONE) as harness:
+        await deliver(harness, *orders(10))
+    assert seen == [(0, [0, 1, 2, 3]), (0, [4, 5, 6, 7]), (5, [8, 9])]
+
+
+async def test_a_batch_ends_at_its_bytes() -> None:
+    seen: list[int] = []
+
+    @function(on=Order, batch=Batch(size=100, window_s=1, bytes_max=3000))
+    async def take(orders: list[Order], ctx: BatchContext) -> None:
+        seen.append(len(orders))
+
+    async with Harness(take, topics=ONE) as harness:
+        await deliver(harness, *(Order(number=n, text="x" * size) for n, size in enumerate([800] * 10 + [5000])))
+    assert sum(seen) == 11
+    assert max(seen) < 5
+    assert seen[-1] == 1
+
+
+@pytest.mark.parametrize("ordering", ["partition", "key", "none"])
+async def test_sync_handlers_and_all_orderings_support_batches(ordering: Ordering) -> None:
+    seen: list[Item] = []
+
+    @function(on=Item, emits=[Bill], ordering=ordering, concurrency=3, batch=Batch(size=7, window_s=0.1))
+    def take(items: list[Item], ctx: BatchContext) -> None:
+        seen.extend(items)
+        for index, item in enumerate(items):
+            ctx[index].emit(Bill(number=item.number))
+
+    async with Harness(take) as harness:
+        await deliver(harness, *(Item(number=n, group=f"g{n % 5}") for n in range(100)))
+        assert sorted(made.number for made in await harness.emitted(Bill)) == list(range(100))
+    assert len(seen) == 100
+    if ordering != "none":
+        assert sorted(seen, key=lambda item: item.group) == sorted(seen, key=lambda item: (item.group, item.number))
+
+
+async def test_a_batch_contains_only_events() -> None:
+    seen: list[int] = []
+
+    @function(on=Order, batch=Batch(size=10, window_s=1))
+    async def take(orders: list[Order], ctx: BatchContext) -> None:
+        seen.extend(order.number for order in orders)
+        assert len(orders) == len(ctx) == len(list(ctx))
+
+    async with Harness(take, topics=ONE) as harness:
+        rubbish = NewRecord("shop.orders", b"rubbish", headers=[("ce_type", b"order")])
+        await deliver(harness, *orders(2), rubbish, NewRecord("shop.orders", None, key=b"tombstone"))
+        await deliver(harness, Order(number=3))
+        assert [letter.value for letter in await harness.dead_letters(take)] == [b"rubbish"]
+    assert seen == [0, 1, 3]
+
+
+def fail_first(items: list[Item], ctx: BatchContext) -> None:
+    if items[0].number == 0:
+        raise TemporaryError("not now")
+
+
+def fail_eleven(items: list[Item], ctx: BatchContext) -> None:
+    if any(item.number == 11 for item in items):
+        raise ValueError("eleven")
+
+
+def report_third(items: list[Item], ctx: BatchContext) -> None:
+    if ctx.attempt == 1 and items[0].number == 0:
+        ctx.fail(2, TemporaryError("once"))
+
+
+@pytest.mark.parametrize(
+    ("fail", "ordering", "batch", "calls", "parked"),
+    [
+        (fail_first, "partition", Batch(size=3, window_s=0), [[0, 1, 2]] * 3 + [[3, 4, 5]], [0, 1, 2]),
+        (fail_eleven, "partition", Batch(size=16, window_s=0, bisect=True), None, [11]),
+        (report_third, "partition", Batch(size=5, window_s=0), [[0, 1, 2, 3, 4], [2, 3, 4], [5]], []),
+        (report_third, "key", Batch(size=6, window_s=0), [[0, 1, 2, 3, 4, 5], [2, 4]], []),
+    ],
+    ids=["the whole batch", "one record with bisect", "a record and those behind it", "those of its key behind it"],
+)
+async def test_what_failed_is_retried_and_then_parked(
+    fail: Callable[[list[Item], BatchContext], None],
+    ordering: Ordering,
+    batch: Batch,
+    calls: list[list[int]] | None,
+    parked: list[int],
+) -> None:
+    seen: list[list[int]] = []
+
+    @function(on=Item, emits=[Bill], ordering=ordering, retry=QUICK, batch=batch)
+    async def take(items: list[Item], ctx: BatchContext) -> None:
+        seen.append([item.number for item in items])
+        for index, item in enumerate(items):
+            ctx[index].emit(Bill(number=item.number))
+        fail(items, ctx)
+
+    count = 16 if batch.bisect else 6
+    async with Harness(take, topics=ONE) as harness:
+        await deliver(harness, *(Item(number=n, group=f"g{n % 2}") for n in range(count)))
+        assert [(each.offset, each.attempts) for each in await harness.dead_letters(take)] == [(n, 3) for n in parked]
+        made = Counter(each.number for each in await harness.emitted(Bill))
+    assert made == Counter({*range(count)} - {*parked})
+    assert calls in (None, seen)
+
+
+async def test_rows_are_visible_within_a_batch_and_stored_for_handled_records() -> None:
+    @function(on=Order, tables=["sums"], retry=QUICK, batch=Batch(size=4, window_s=0))
+    async def add(orders: list[Order], ctx: BatchContext) -> None:
+        for index, order in enumerate(orders):
+            table = ctx[index].table("sums")
+            table.put("sum", await table.get("sum", 0) + order.number)
+            table.put(str(order.number), 1)
+            table.delete(str(order.number - 1))
+            assert dict(await table.items()) == {"sum": await table.get("sum"), str(order.number): 1}
+        if ctx.attempt == 1 and orders[0].number == 4:
+            ctx.fail(2, TemporaryError("once"))
+
+    async with Harness(add, topics=ONE) as harness:
+        await deliver(harness, *orders(10))
+        assert await harness.table(add, "sums") == {"sum": sum(range(10)), "9": 1}
+
+
+async def test_a_batch_that_exceeds_its_time_limit_is_retried() -> None:
+    clock, calls, begun = ManualClock(), list[int](), asyncio.Event()
+
+    @function(on=Order, timeout_s=5, retry=QUICK, batch=Batch(size=3, window_s=0))
+    async def take(orders: list[Order], ctx: BatchContext) -> None:
+        calls.append(len(orders))
+        if ctx.attempt == 1:
+            begun.set()
+            await asyncio.Event().wait()
+
+    async with Harness(take, topics=ONE, clock=clock) as harness:
+        await harness.publish(*orders(3))
+        await begun.wait()
+        clock.advance(10.1)  # the watcher looks once in a time limit
+        await harness.until_idle()
+        assert calls == [3, 3]
+
+
+@given(
+    failing=st.dictionaries(st.integers(0, 39), st.sampled_from(["once", "twice", "always", "never good"]), max_size=8),
+    size=st.integers(1, 9),
+    ordering=st.sampled_from(["partition", "key", "none"]),
+    bisect=st.booleans(),
+    whole=st.booleans(),
+    seed=st.integers(0, 10**6),
+)
+@settings(max_examples=25, deadline=None)
+async def test_every_record_is_handled_or_parked_exactly_once(
+    failing: dict[int, str], size: int, ordering: Ordering, bisect: bool, whole: bool, seed: int
+) -> None:
+    tries: Counter[int] = Counter()
+    retry, batch = Retry(attempts_max=4, backoff_s=0.01), Batch(size=size, window_s=0.01, bisect=bisect)
+
+    def error_of(number: int) -> Exception | None:
+        kind = failing.get(number)
+        if kind == "never good":
+            return PermanentError(kind)
+        if kind is None or (kind == "once" and tries[number] > 1) or (kind == "twice" and tries[number] > 2):
+            return None
+        return TemporaryError(kind)
+
+    @function(on=Item, emits=[Bill], ordering=ordering, concurrency=2, retry=retry, batch=batch)
+    async def take(items: list[Item], ctx: BatchContext) -> None:
+        for index, item in enumerate(items):
+            tries[item.number] += 1
+            if error := error_of(item.number):
+                if whole:
+                    raise error
+                ctx.fail(index, error)
+            ctx[index].emit(Bill(number=item.number))
+
+    async with Harness(take, topics=[TopicSpec(name="shop.orders", partitions=3)], seed=seed) as harness:
+        await deliver(harness, *(Item(number=n, group=f"g{n % 7}") for n in range(40)))
+        made = Counter(each.number for each in await harness.emitted(Bill))
+        decode, letters = harness.process.registry.decode_as, await harness.dead_letters(take)
+        parked = Counter(event.number for each in letters if isinstance(event := decode(Item, each.value), Item))
+    assert made + parked == Counter(range(40))
+    if not whole:
+        assert set(parked) == {number for number, kind in failing.items() if kind in ("always", "never good")}
+
+
+LARGE = "x" * 900_000
+
+
+class WatchedBus(WrappedBus):
+    """A bus that records commits and is unavailable until `here` is set."""
+
+    def __init__(self, harness: Harness) -> None:
+        super().__init__(harness.bus, commit=self._commit)
+        self.here = asyncio.Event()
+        self.commits: list[tuple[list[NewRecord], dict[TopicPartition, int]]] = []
+
+    async def _commit(self, commit: Callable[..., Awaitable[None]], **given: Any) -> None:
+        if not self.here.is_set():
+            raise BusUnavailableError("away")
+        await commit(**given)
+        self.commits.append((list(given.get("records") or ()), dict(given.get("offsets") or {})))
+
+
+async def test_large_results_are_committed_in_parts_with_bounded_memory() -> None:
+    handled = 0
+
+    @function(on=Order, emits=[Bill])
+    async def copy(order: Order, ctx: Context) -> None:
+        nonlocal handled
+        handled += 1
+        unsettled = handled - sum(len(records) for records, _ in bus.commits)
+        # A round that is on its way counts until it is stored; the record that reached the limit was still handled.
+        assert (unsettled - 1) * len(LARGE) <= LIMITS.unsettled_bytes_max
+        ctx.emit(Bill(number=order.number, text=LARGE))
+
+    limits = dataclasses.replace(LIMITS, bus_backoff_s=0.001, bus_backoff_max_s=0.01)
+    async with Harness(events=[Order, Bill], topics=ONE) as harness:
+        bus = WatchedBus(harness)
+        await harness.publish(*orders(110))
+        async with beside(harness, copy, bus, limits=limits) as run:
+            await eventually(lambda: (handled + 1) * len(LARGE) > LIMITS.unsettled_bytes_max, "handlers fill the limit")
+            bus.here.set()
+            await until_committed(harness, "copy", 110)
+        assert sorted(each.number for each in await harness.emitted(Bill)) == list(range(110))
+        assert (run.counters.restarts, run.counters.dead_letters) == (0, 0)
+    sizes = [sum(len(record.value or b"") for record in records) for records, _ in bus.commits]
+    assert max(sizes) <= LIMITS.settle_bytes_max
+
+
+async def test_no_offset_is_committed_before_the_outputs_below_it() -> None:
+    rng = random.Random(4)
+
+    @function(on=Order, emits=[Bill], ordering="none", concurrency=8)
+    async def shuffle(order: Order, ctx: Context) -> None:
+        for _ in range(rng.randrange(6)):
+            await asyncio.sleep(0)
+        for _ in range(order.number % 3):
+            ctx.emit(Bill(number=order.number, text="x" * rng.randrange(700)))
+
+    async with Harness(events=[Order, Bill], topics=ONE) as harness:
+        bus = WatchedBus(harness)
+        bus.here.set()
+        await harness.publish(*orders(400))
+        async with beside(harness, shuffle, bus, limits=dataclasses.replace(LIMITS, settle_bytes_max=3_000)):
+            await until_committed(harness, "shuffle", 400)
+    calls: dict[int, int] = {}
+    for index, (records, offsets) in enumerate(bus.commits):
+        for number in [int(record.key or b"-1") for record in records]:
+            assert calls.setdefault(number, index) == index, "one record's outputs are stored together"
+        for offset in offsets.values():
+            assert not [number for number in range(offset) if number % 3 and number not in calls]
+    assert len(bus.commits) > 50
+
+
+async def test_a_record_with_too_many_results_is_parked() -> None:
+    @function(on=Order, emits=[Bill])
+    async def explode(order: Order, ctx: Context) -> None:
+        ctx.emit(*(Bill(number=order.number, text=LARGE) for _ in range({1: 40, 2: 37}.get(order.number, 1))))
+
+    async with Harness(explode, topics=ONE) as harness:
+        await deliver(harness, *orders(4))
+        (letter,) = await harness.dead_letters(explode)
+        assert (letter.offset, letter.attempts) == (1, 1)
+        assert "40 outputs" in letter.error_message
+        assert "the limit is 33554432" in letter.error_message
+        assert [each.number for each in await harness.emitted(Bill)].count(2) == 37
+        assert harness.worker(explode).counters.restarts == 0
+
+
+def emit(ctx: Context, bill: Bill) -> None:
+    ctx.emit(bill)
+
+
+def store(ctx: Context, bill: Bill) -> None:
+    ctx.table("kept").put("row", bill.text)
+
+
+def remind(ctx: Context, bill: Bill) -> None:
+    ctx.schedule(datetime.timedelta(seconds=10), bill)
+
+
+ROW_CHARS_MAX = ROW_BYTES_MAX - len("row") - len(b"\xdb\x00\x00\x00\x00")
+
+
+@pytest.mark.parametrize(
+    ("use", "record_bytes_max", "fits", "large", "said"),
+    [
+        (emit, 1_000_000, 1, 1_100_000, ["shop.bills"]),
+        (store, 1_000_000, ROW_CHARS_MAX, ROW_CHARS_MAX + 1, ["table 'kept'", str(ROW_BYTES_MAX), '.put("row"']),
+        (remind, 2_000_000, 1, 1_500_000, ["large data elsewhere"]),
+        (remind, 5_000, 1, 6_000, ["large data elsewhere"]),
+    ],
+    ids=["an output", "a row", "a timer", "a timer for a topic of small records"],
+)
+async def test_a_result_that_is_too_large_fails_only_its_record(
+    use: Callable[[Context, Bill], None], record_bytes_max: int, fits: int, large: int, said: list[str]
+) -> None:
+    @function(on=Order, emits=[Bill], tables=["kept"])
+    async def make(order: Order, ctx: Context) -> None:
+        ctx.table("kept").put(str(order.number), 1)
+        use(ctx, Bill(number=order.number, text="x" * (large if order.number == 1 else fits)))
+
+    async with Harness(make, topics=[*ONE, TopicSpec(name="shop.bills", record_bytes_max=record_bytes_max)]) as harness:
+        await deliver(harness, *orders(3))
+        (letter,) = await harness.dead_letters(make)
+        assert (letter.offset, letter.attempts) == (1, 1)
+        assert all(each in letter.error_message + letter.error_stack for each in said)
+        assert harness.worker(make).counters.restarts == 0
+        assert (await harness.table(make, "kept")).keys() - {"row"} == {"0", "2"}
+        await harness.advance(20)
+        assert sorted(each.number for each in await harness.emitted(Bill)) == ([] if use is store else [0, 2])
+
+
+async def test_a_record_that_is_too_large_for_a_retry_is_parked() -> None:
+    @function(on=Order, retry=Retry(mode="topic", attempts_max=3))
+    async def retry(order: Order, ctx: Context) -> None:
+        raise TemporaryError("not yet")
+
+    async with Harness(retry) as harness:
+        await deliver(harness, Order(number=1, text="x" * (ROW_BYTES_MAX - 100)), Order(number=2))
+        letters = {letter.key: letter for letter in await harness.dead_letters(retry)}
+        assert {key: letter.attempts for key, letter in letters.items()} == {b"1": 1, b"2": 3}
+        assert harness.worker(retry).counters.restarts == 0

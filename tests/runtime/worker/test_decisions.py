@@ -1,0 +1,296 @@
+"""Decisions of a worker without a bus: retries, breakers, queues, offsets and progress."""
+
+from __future__ import annotations
+
+import asyncio
+import operator
+import random
+from types import SimpleNamespace
+from typing import Any, cast, get_args
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from tests.runtime.sample_events import StoredRows
+
+from sixfold import Batch, PermanentError, Retry, TemporaryError, clock
+from sixfold.bus.base import Record, TopicPartition
+from sixfold.context import UndeclaredEmitError, UndeclaredTableError
+from sixfold.function import Breaker, Ordering
+from sixfold.telemetry.metrics import Counters
+from sixfold.worker import retry
+from sixfold.worker.committer import Committer
+from sixfold.worker.partition import OffsetTracker, Partition
+from sixfold.worker.queues import Item, QueueSet, RecordQueue
+from sixfold.worker.settings import DEFAULT, LINGER_MAX_S
+from sixfold.worker.worker import JOINING_LOOKS, LOOKS, ProgressSnapshot, Watchdog
+from sixfold_events import DecodeError
+
+EVEN = Retry(attempts_max=3, backoff_s=1, backoff_max_s=100, jitter=0)
+RETRIED = (TemporaryError("later"), retry.AttemptTimeoutError("slow"), ValueError("bug?"), asyncio.CancelledError())
+
+
+@pytest.mark.parametrize(
+    ("error", "attempt", "expected"),
+    [
+        (None, 1, retry.ACK),
+        (PermanentError("no"), 1, "no"),
+        (DecodeError("rubbish"), 1, "rubbish"),
+        *((error, 1, retry.RetryAt(1001.0, 2)) for error in RETRIED),
+        *((error, 2, retry.RetryAt(1002.0, 3)) for error in RETRIED),
+        *((error, 3, "attempt 3 of 3") for error in RETRIED),
+        (TemporaryError(delay_s=7.5), 1, retry.RetryAt(1007.5, 2)),
+        (TemporaryError(delay_s=0.1), 1, retry.RetryAt(1001.0, 2)),
+        (retry.AbandonedError("revoked"), 3, retry.ABANDON),
+        (UndeclaredEmitError("emits"), 3, retry.StopFunction),
+        (UndeclaredTableError("tables"), 3, retry.StopFunction),
+    ],
+    ids=repr,
+)
+def test_the_outcome_of_an_attempt_decides_what_follows(
+    error: BaseException | None, attempt: int, expected: Any
+) -> None:
+    found = retry.decide_after_attempt(EVEN, attempt, error, 1000.0, random.Random(0))
+    if isinstance(expected, str):
+        assert isinstance(found, retry.SendToDeadLetters)
+        assert expected in found.reason
+    else:
+        assert found == expected or (expected is retry.StopFunction and isinstance(found, retry.StopFunction))
+
+
+@given(
+    attempt=st.integers(1, 100_000),
+    first_s=st.floats(0, 100),
+    max_s=st.floats(0, 1000),
+    jitter=st.floats(0, 1),
+    seed=st.integers(),
+)
+def test_backoff_doubles_within_its_limits(
+    attempt: int, first_s: float, max_s: float, jitter: float, seed: int
+) -> None:
+    policy = Retry(backoff_s=first_s, backoff_max_s=max_s, jitter=jitter)
+    even_s = min(first_s * 2.0 ** min(attempt - 1, 62), max_s)
+    wait_s = retry.backoff_s(policy, attempt, random.Random(seed))
+    assert even_s * (1 - jitter) - 1e-9 <= wait_s <= even_s * (1 + jitter) + 1e-9
+
+
+DOWN = TemporaryError("the bank does not answer")
+BREAKER = Breaker(failure_threshold=3, reset_timeout_s=10, pause_max_s=35)
+
+
+CALL, BAD = "may_call", ValueError("bad record")
+OPENED: list[Any] = [(0, DOWN, False), (0, DOWN, False), (0, DOWN, True)]
+BREAKERS: dict[str, list[Any]] = {  # the time in seconds, CALL or how a call ended, and the result
+    "opens after failures in a row": [*OPENED, (0, CALL, False), (9.9, CALL, False), (10, CALL, True)],
+    "a success resets the count": [(0, DOWN, False), (0, DOWN, False), (0, None, False)] * 5 + [(0, CALL, True)],
+    "one test call closes it": [
+        *OPENED,
+        (10, CALL, True),
+        (10, CALL, False),
+        (11, None, True),
+        *[(11, CALL, True)] * 3,
+    ],
+    "each failed test call doubles the pause up to pause_max_s, and a success resets it": [
+        *OPENED,
+        *(step for at in (10, 30, 65) for step in ((at - 0.1, CALL, False), (at, CALL, True), (at, DOWN, True))),
+        *((99.9, CALL, False), (100, CALL, True), (100, None, True)),
+        *((100, error, changed) for _, error, changed in OPENED),
+        *((109.9, CALL, False), (110, CALL, True)),
+    ],
+    "other errors do not count": [*[(0, BAD, False)] * 10, *OPENED, (10, CALL, True), (10, BAD, ...), (10, CALL, True)],
+    "earlier calls do not extend the pause": [*OPENED, (9, DOWN, False), (10, CALL, True)],
+    "the success of an earlier call closes it": [*OPENED, (9, None, True), (9, CALL, True), (9, CALL, True)],
+}
+
+
+@pytest.mark.parametrize("steps", BREAKERS.values(), ids=BREAKERS)
+def test_a_breaker_opens_and_closes(steps: list[Any]) -> None:
+    circuit = retry.Circuit(BREAKER)
+    for now_s, what, expected in steps:
+        found = circuit.may_call(now_s) if what == CALL else circuit.ended(what, now_s)
+        assert expected in (found, ...), (now_s, what)
+
+
+@given(ends=st.lists(st.tuples(st.sampled_from([None, DOWN, ValueError()]), st.floats(0, 50)), max_size=60))
+def test_a_breaker_never_stays_open_for_ever(ends: list[tuple[BaseException | None, float]]) -> None:
+    circuit, now = retry.Circuit(BREAKER), 0.0
+    for error, wait in ends:
+        now += wait
+        if circuit.may_call(now):
+            circuit.ended(error, now)
+    assert circuit.may_call(now + BREAKER.pause_max_s)
+
+
+def partition(number: int) -> Partition:
+    return Partition(TopicPartition("t", number), StoredRows())
+
+
+def record(number: int, offset: int, key: bytes | None = None) -> Record:
+    return Record("t", number, offset, 0, key, b"v", ())
+
+
+@given(
+    keys=st.lists(st.tuples(st.integers(0, 2), st.sampled_from([b"a", b"b", b"c", b"d", None])), max_size=80),
+    ordering=st.sampled_from(get_args(Ordering)),
+    concurrency=st.integers(1, 4),
+    seed=st.integers(),
+)
+def test_every_record_runs_once_and_in_order(
+    keys: list[tuple[int, bytes | None]], ordering: Ordering, concurrency: int, seed: int
+) -> None:
+    rng = random.Random(seed)
+    partitions = [partition(n) for n in range(3)]
+    # Records of one key are of one partition, as a bus has them.
+    records = [(number if key is None else key[0] % 3, offset, key) for offset, (number, key) in enumerate(keys)]
+    lanes = QueueSet(ordering, concurrency)
+    arriving = [(partitions[n], record(n, offset, key)) for n, offset, key in records]
+    running: list[tuple[RecordQueue, Item]] = []
+    failed: set[int] = set()
+    waiting: list[RecordQueue] = []
+    done: list[Record] = []
+    while arriving or running or waiting or lanes.ready:
+        choice = rng.randrange(4)
+        if choice == 0 and arriving:
+            owner, one = arriving.pop(0)
+            lanes.add(owner, [one])
+        elif choice == 1 and lanes.ready and len(running) < concurrency:
+            lane = lanes.next()
+            if lane.items:
+                running.append((lane, lane.items.popleft()))
+            else:
+                lanes.resume(lane)
+        elif choice == 2 and waiting:
+            lanes.resume(waiting.pop(rng.randrange(len(waiting))))
+        elif choice == 3 and running:
+            lane, item = running.pop(rng.randrange(len(running)))
+            if item[0].offset not in failed and rng.random() < 0.3:
+                failed.add(item[0].offset)
+                apart = lanes.isolate(lane, item[0].key) if rng.random() < 0.5 else lane
+                postponed = lanes.delay(apart, [item])
+                waiting.append(postponed)
+                if postponed is not lane:
+                    lanes.resume(lane)
+            else:
+                done.append(item[0])
+                lanes.resume(lane)
+    assert sorted(one.offset for one in done) == list(range(len(keys)))
+    group_of = operator.attrgetter({"partition": "partition", "key": "key", "none": "offset"}[ordering])
+    for group in set(map(group_of, done)) - {None}:
+        offsets = [one.offset for one in done if group_of(one) == group]
+        assert offsets == sorted(offsets)
+
+
+def test_an_isolated_key_delays_no_other() -> None:
+    lanes, owner = QueueSet("key", 1), partition(0)
+    lanes.add(owner, [record(0, n, b"key-%d" % (n % 50)) for n in range(100)])
+    lane = lanes.next()
+    first = lane.items.popleft()
+    key = first[0].key
+    waiting = lanes.delay(lanes.isolate(lane, key), [first])
+    lanes.resume(lane)
+    lanes.add(owner, [record(0, 100, key), record(0, 101, b"another")])
+    assert [item[0].key for item in waiting.items] == [key] * 3
+    assert sum(len(each.items) for each in lanes.ready) == 99
+    waiting.items.clear()
+    lanes.resume(waiting)
+    lanes.add(owner, [record(0, 102, key)])
+    assert not waiting.items
+
+
+@given(offsets=st.lists(st.integers(0, 10_000), min_size=1, max_size=60, unique=True).map(sorted), seed=st.integers())
+def test_the_committed_offset_never_passes_an_unfinished_record(offsets: list[int], seed: int) -> None:
+    rng, mark = random.Random(seed), OffsetTracker()
+    begun: list[int] = []
+    unfinished: list[int] = []
+    last = None
+    while len(begun) < len(offsets) or unfinished:
+        if len(begun) < len(offsets) and (not unfinished or rng.random() < 0.3):
+            batch = offsets[len(begun) :][: rng.randint(1, 20)]
+            mark.begin(batch)
+            begun += batch
+            unfinished += batch
+            continue
+        offset = unfinished.pop(rng.randrange(len(unfinished)))
+        moved = mark.finish(offset)
+        passed = [each for each in begun if each < min(unfinished, default=begun[-1] + 1)]
+        expected = passed[-1] + 1 if passed else None
+        assert mark.position == expected
+        assert moved == (expected != last)
+        assert mark.span == len(begun) - len(passed)
+        last = expected
+    assert mark.position == offsets[-1] + 1
+    assert not mark.read_to(offsets[-1] + 1)
+    assert mark.read_to(offsets[-1] + 3), "what lies there holds no record"
+    assert mark.position == offsets[-1] + 3
+
+
+def test_offsets_without_records_are_committed_with_the_record_before() -> None:
+    mark = OffsetTracker()
+    mark.begin([10, 11])
+    assert not mark.read_to(13)
+    assert [mark.finish(11), mark.position] == [False, None]
+    assert [mark.finish(10), mark.position] == [True, 13]
+
+
+def test_the_commit_interval_grows_with_the_number_of_functions() -> None:
+    assert DEFAULT.shared_by(1) == DEFAULT.shared_by(0) == DEFAULT
+    assert [DEFAULT.shared_by(count).linger_s for count in (10, 50)] == [0.2, 1.0]
+    assert DEFAULT.shared_by(10_000).linger_s == LINGER_MAX_S
+
+
+def test_periodic_work_is_aligned() -> None:
+    assert clock.until_tick_s(100.0, 0.5) == 0.5
+    assert clock.until_tick_s(100.3, 0.5) == pytest.approx(0.2)
+    assert clock.until_tick_s(100.4999, 0.5) == pytest.approx(0.5001)
+
+
+async def test_commits_of_all_functions_are_aligned() -> None:
+    limits, nobody = DEFAULT.shared_by(50), cast("Any", SimpleNamespace(get_row_nowait=None))
+    committer = Committer("f", nobody, nobody, clock.SystemClock(), limits, Counters("f"), lambda: None)
+    committer.add(partition(0), 0)
+    assert committer._timer is not None
+    committer._timer.cancel()
+    ticks = committer._timer.when() / limits.linger_s
+    assert ticks == pytest.approx(round(ticks), abs=0.01)
+
+
+def test_limits_leave_room_for_batches_of_each_partition() -> None:
+    batch = Batch(size=2_000)
+    wide = DEFAULT.for_batches(batch, 2, by_partition=True)
+    assert (wide.fetch_records_max, wide.backlog_records_max, wide.gathering_records_max) == (2_000, 4_000, 2_000)
+    assert wide.backlog_bytes_max >= 2 * batch.bytes_max
+    assert DEFAULT.for_batches(batch, 2, by_partition=False).gathering_records_max == 0
+    assert DEFAULT.for_batches(Batch(size=10), 2, by_partition=True).fetch_records_max == DEFAULT.fetch_records_max
+
+
+SIGHT = ProgressSnapshot(joined=True, fetches=1, moved=(1, 1), waits=False, backlog=0, settling=False)
+
+
+def fetching(count: int, **fields: Any) -> list[ProgressSnapshot]:
+    return [SIGHT._replace(fetches=n, **fields) for n in range(count)]
+
+
+JOINING = SIGHT._replace(joined=False, fetches=0)
+
+
+@pytest.mark.parametrize(
+    ("sights", "lag", "answers", "stuck"),
+    [
+        (fetching(LOOKS), 1, True, False),
+        (fetching(LOOKS + 1), 1, True, True),
+        (fetching(LOOKS + 1, backlog=1), 0, True, True),
+        (fetching(LOOKS + 1, settling=True), 0, True, True),
+        (fetching(100), 0, True, False),  # nothing to do
+        (fetching(100, waits=True), 1, True, False),
+        ([SIGHT._replace(waits=True)] * (LOOKS + 1), 0, True, True),  # a fetch does not return
+        ([SIGHT._replace(fetches=n, moved=(n // LOOKS, 0)) for n in range(100)], 1, True, False),
+        ([SIGHT] * 100, 1, False, False),  # the bus does not answer
+        ([JOINING] * JOINING_LOOKS, 0, True, False),
+        ([JOINING] * (JOINING_LOOKS + 1), 0, True, True),
+    ],
+)
+def test_a_worker_without_progress_is_stuck(
+    sights: list[ProgressSnapshot], lag: int, answers: bool, stuck: bool
+) -> None:
+    dog = Watchdog()
+    assert any(dog.look(each) and dog.confirm(lag=lag, answers=answers) for each in sights) == stuck

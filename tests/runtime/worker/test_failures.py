@@ -1,0 +1,397 @@
+"""Failed records: time limits, undecodable values, dead-letter topics and CPU-bound handlers."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import datetime
+import itertools
+import os
+import sys
+import threading
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from structlog.testing import capture_logs
+from tests.runtime.sample_events import ONE, Bill, Order, noting, orders, record_of
+from tests.support import cpu_app, leftovers
+from tests.support.cpu_app import Done, Job, many, work
+from tests.support.waiting import becomes, deliver, eventually
+
+from sixfold import Context, Retry, TemporaryError, function
+from sixfold.bus import BusRefusedError, Cleanup, NewRecord, TopicPartition, TopicSpec
+from sixfold.bus.base import Header
+from sixfold.clock import SystemClock
+from sixfold.errors import DeclarationError
+from sixfold.function import AnyFunction, FunctionDefinitionError
+from sixfold.testing import LIMITS, Harness, ManualClock
+from sixfold.worker.dead_letters import DeadLetter, DeadLetters
+
+
+def good(number: int, partition: int | None = None) -> NewRecord:
+    return record_of(Order(number=number), partition=partition)
+
+
+async def test_a_handler_beyond_its_time_limit_is_cancelled() -> None:
+    """If it returns nevertheless, its record is done."""
+    cancelled: list[int] = []
+
+    @function(on=Order, timeout_s=0.05, retry=Retry(attempts_max=2, backoff_s=0.01))
+    async def slow(order: Order, ctx: Context) -> None:
+        try:
+            if order.number in (1, 3):
+                await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            cancelled.append(order.number)
+            await asyncio.sleep(0)
+            if order.number == 1:
+                raise
+        if order.number == 2 and ctx.attempt == 1:
+            raise asyncio.CancelledError  # nobody cancelled it, so it failed like with any other error
+
+    async with Harness(slow, clock=SystemClock(), topics=ONE) as harness:
+        await deliver(harness, *orders(5))
+        (letter,) = await harness.dead_letters(slow)
+        assert "timeout_s=0.05" in letter.error_message
+        assert (letter.offset, letter.attempts) == (1, 2)
+        assert harness.worker(slow).counters.attempts == 7
+    assert cancelled == [1, 1, 3]
+
+
+@pytest.mark.parametrize("records", [1, 30])
+async def test_failed_attempts_before_a_long_wait_are_logged_but_not_for_each_record(records: int) -> None:
+    @function(on=Order, retry=Retry(jitter=0))
+    async def away(order: Order, ctx: Context) -> None:
+        raise TemporaryError("the warehouse is away")
+
+    with capture_logs() as logs:
+        async with Harness(away) as harness:
+            await deliver(harness, *orders(records))
+            assert len(await harness.dead_letters(away)) == records
+    said = [log for log in logs if log.get("action") == "retry" and log["log_level"] == "warning"]
+    assert sum(log["attempt"] == 1 for log in said) == records
+    later = [log for log in said if log["attempt"] > 1]
+    assert [(log["attempt"], log["wait_s"]) for log in later][:3] == [(7, 12.8), (8, 25.6), (9, 30.0)]
+    at_s = [datetime.datetime.fromisoformat(log["next_at"]).timestamp() - log["wait_s"] for log in later]
+    assert all(after - before > 9 for before, after in itertools.pairwise(at_s)), "for all records together"
+    assert len(later) < 3 * records or records == 1
+
+
+async def test_a_sync_handler_never_runs_twice_at_once() -> None:
+    """A thread cannot be stopped, so the next attempt waits for it."""
+    release, steps = threading.Event(), list[tuple[str, int]]()
+
+    @function(on=Order, timeout_s=0.05, retry=Retry(backoff_s=0.001))
+    def thread(order: Order, ctx: Context) -> None:
+        steps.append(("begun", ctx.attempt))
+        if ctx.attempt == 1:
+            release.wait(10)
+        steps.append(("ended", ctx.attempt))
+
+    async with Harness(thread, clock=SystemClock()) as harness:
+        await harness.publish(Order(number=0))
+        await eventually(lambda: harness.worker(thread).counters.attempts == 1, "the first attempt takes too long")
+        release.set()
+        await harness.until_idle()
+    assert steps == [("begun", 1), ("ended", 1), ("begun", 2), ("ended", 2)]
+
+
+@pytest.mark.parametrize(
+    ("value", "event_type", "says"),
+    [
+        (b"rubbish", "order", "0x00 and a 4-byte schema id"),
+        (b"\0\0\0\0\x07x", "order", "schema id 7"),
+        (b"", "order", "nothing"),
+        (b"rubbish", None, "0x00 and a 4-byte schema id"),
+        (b"rubbish", "invoice", "unknown type 'invoice'"),
+    ],
+)
+async def test_an_undecodable_record_is_parked_unchanged(value: bytes, event_type: str | None, says: str) -> None:
+    headers: list[Header] = [("ce_id", b"x"), ("colour", b"blue"), ("empty", None)]
+    headers += [("ce_type", event_type.encode())] if event_type else []
+    handled: list[int] = []
+    strict = noting(handled, name="strict")
+    async with Harness(strict, topics=ONE) as harness:
+        await deliver(harness, good(1), NewRecord("shop.orders", value, b"2", headers), good(3))
+        (letter,) = await harness.dead_letters(strict)
+        assert (letter.value, letter.key, letter.function) == (value, b"2", "strict")
+        assert (letter.topic, letter.partition, letter.offset) == ("shop.orders", 0, 1)
+        assert {("colour", b"blue"), ("empty", None)} <= {(name, content) for name, content in letter.headers}
+        assert says in letter.error_message
+    assert handled == [1, 3]
+
+
+async def test_the_largest_record_can_be_parked() -> None:
+    @function(on=Order, retry=Retry(attempts_max=1))
+    async def never(order: Order, ctx: Context) -> None:
+        raise ValueError("y" * 100_000)
+
+    async with Harness(never) as harness:
+        await deliver(harness, Order(number=1, text="x" * 999_000))
+        (letter,) = await harness.dead_letters(never)
+        assert len(letter.value or b"") > 999_000
+        assert len(letter.error_message) == 2000
+
+
+async def test_a_failed_attempt_has_no_effect() -> None:
+    @function(on=Order, emits=[Bill], tables=["seen"])
+    async def second_time(order: Order, ctx: Context) -> None:
+        seen = ctx.table("seen")
+        seen.put(str(order.number), await seen.get(str(order.number), 0) + 1)
+        ctx.emit(Bill(number=order.number, text=f"attempt {ctx.attempt}"))
+        if ctx.attempt == 1:
+            raise ValueError("only once")
+
+    async with Harness(second_time) as harness:
+        await deliver(harness, *orders(20))
+        assert [bill.text for bill in await harness.emitted(Bill)] == ["attempt 2"] * 20
+        assert await harness.table(second_time, "seen") == {str(n): 1 for n in range(20)}
+
+
+async def test_a_lower_attempts_max_parks_a_record_with_this_reason(tmp_path: Path) -> None:
+    async def ship(order: Order, ctx: Context) -> None:
+        raise ValueError("no truck")
+
+    many, few = (function(on=Order, retry=Retry(attempts_max=count, backoff_s=600))(ship) for count in (5, 1))
+    async with Harness(many, data_dir=tmp_path) as harness:
+        await harness.publish(Order(number=1))
+        await eventually(lambda: harness.worker(many).counters.failures, "the first attempt has failed")
+    async with Harness(few, data_dir=tmp_path) as harness:
+        await harness.until_idle()
+        [letter] = await harness.dead_letters(few)
+    assert (letter.attempts, letter.error_message) == (1, "attempt 1 failed earlier, and attempts_max=1")
+
+
+FAILURES = "way.failures"
+LARGE = TopicSpec(name="shop.orders", partitions=2, record_bytes_max=3_000_000)
+LIMITS_QUICK = dataclasses.replace(LIMITS, topics_s=0.05, bus_backoff_s=0.01)
+
+
+def broken(size: int = 2_500_000, key: bytes | None = b"k") -> NewRecord:
+    return NewRecord("shop.orders", b"x" * size, key=key, headers=[("ce_type", b"order")], partition=0)
+
+
+def taking(handled: list[int]) -> AnyFunction:
+    return noting(handled, name="take", on_failure=FAILURES)
+
+
+def refuse_changes(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The function may not change settings of topics, as with an ACL."""
+
+    async def refused(spec: TopicSpec) -> None:
+        raise BusRefusedError("no AlterConfigs")
+
+    monkeypatch.setattr(harness.bus, "alter_topic", refused)
+
+
+@pytest.mark.parametrize("deleted", [False, True])
+async def test_the_dead_letter_topic_accepts_records_of_the_source_size(*, deleted: bool) -> None:
+    """Also if it was deleted and is created again."""
+    handled: list[int] = []
+    take = taking(handled)
+    async with Harness(take, topics=[LARGE, TopicSpec(name=FAILURES, partitions=3)]) as harness:
+        if deleted:
+            await harness.bus.delete_topic(FAILURES)
+        await deliver(harness, good(1, 0), broken(), good(2, 0))
+        (letter,) = await harness.dead_letters(take)
+        assert (len(letter.value or b""), letter.offset) == (2_500_000, 1)
+        assert harness.worker(take).counters.restarts == 0
+    assert handled == [1, 2]
+
+
+async def parked_in_part(harness: Harness, take: AnyFunction, monkeypatch: pytest.MonkeyPatch) -> DeadLetter:
+    """Dead letter of a record that does not fit into the topic."""
+    refuse_changes(harness, monkeypatch)
+    await deliver(harness, good(1, 0), broken(), good(2, 0))
+    (letter,) = await harness.dead_letters(take)
+    return letter
+
+
+async def test_a_dead_letter_that_is_too_large_refers_to_its_record(monkeypatch: pytest.MonkeyPatch) -> None:
+    handled: list[int] = []
+    take, topics = taking(handled), [LARGE, TopicSpec(name=FAILURES)]
+    async with Harness(take, topics=topics, limits=LIMITS_QUICK, clock=SystemClock()) as harness:
+        letter = await parked_in_part(harness, take, monkeypatch)
+        assert (letter.value, letter.key, letter.error_type.rpartition(".")[2]) == (None, b"k", "DecodeError")
+        assert (letter.topic, letter.partition, letter.offset) == ("shop.orders", 0, 1)
+        assert "way.failures allows 1,000,000" in letter.missing
+        async with DeadLetters(harness.bus, take) as letters:
+            assert (await letters.redrive(None)).sent == [0]
+        (returned,) = await harness.records("take.retry")
+        assert returned.value == broken().value
+    assert handled == [1, 2]
+
+
+async def test_a_redrive_reports_records_that_no_longer_exist(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A new topic of the same name has other records at these offsets."""
+    take, clock = taking([]), ManualClock()
+    async with Harness(take, topics=[LARGE, TopicSpec(name=FAILURES)], clock=clock) as harness:
+        await parked_in_part(harness, take, monkeypatch)
+        await harness.stop()
+        await harness.bus.delete_topic("shop.orders")
+        await harness.bus.create_topics([LARGE])
+        clock.advance(1)
+        await harness.publish_records(*(good(number, 0) for number in range(3)))
+        async with DeadLetters(harness.bus, take) as letters:
+            done = await letters.redrive(None)
+            assert (done.sent, done.gone) == ([], [0])
+            assert len([each async for each in letters.letters()]) == 1
+
+
+async def test_a_dead_letter_that_cannot_be_stored_delays_only_its_partition() -> None:
+    handled: list[int] = []
+    take = taking(handled)
+    compacted = TopicSpec(name=FAILURES, partitions=1, cleanup=Cleanup.COMPACT)  # takes no record without a key
+
+    def said(action: str) -> list[Any]:
+        return [log for log in logs if log.get("action") == action]
+
+    with capture_logs() as logs:
+        async with Harness(take, topics=[LARGE, compacted], limits=LIMITS_QUICK, clock=SystemClock()) as harness:
+            await harness.publish_records(broken(10, key=None), *(good(number, 1) for number in range(100)))
+            await eventually(lambda: said("park.waiting"), "the log says that a partition waits")
+            await harness.publish_records(*(good(number, 1) for number in range(100, 200)))
+
+            async def committed() -> list[int]:
+                offsets = await harness.bus.committed("take")
+                return [offsets.get(TopicPartition("shop.orders", number), 0) for number in range(2)]
+
+            await becomes(committed, [0, 200])
+            assert harness.worker(take).counters.restarts == 0
+            (waiting,) = said("park.waiting")
+            assert waiting["partitions"] == "shop.orders:0"
+            assert "has no key" in waiting["why"]
+            assert not said("park")
+            await harness.bus.alter_topic(msgspec.structs.replace(compacted, cleanup=Cleanup.DELETE))
+            await eventually(lambda: said("park"), "the letter is stored")
+            await harness.until_idle()
+            assert len(await harness.dead_letters(take)) == 1
+            assert await committed() == [1, 200]
+    assert handled == list(range(200))
+
+
+@pytest.mark.parametrize("may_change", [True, False])
+async def test_a_small_retry_topic_loses_no_record(may_change: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its limit is raised, or the record is parked."""
+    tries: list[int] = []
+
+    @function(on=Order, retry=Retry(attempts_max=3, backoff_s=60, mode="topic"))
+    async def again(order: Order, ctx: Context) -> None:
+        tries.append(ctx.attempt)
+        if ctx.attempt == 1:
+            raise TemporaryError("not yet")
+
+    small = TopicSpec(name="again.retry", partitions=2, record_bytes_max=1_000)
+    async with Harness(again, topics=[LARGE, small]) as harness:
+        if not may_change:
+            refuse_changes(harness, monkeypatch)
+        await deliver(harness, record_of(Order(number=1), partition=0, headers=[("pad", b"x" * 5_000)]))
+        letters = await harness.dead_letters(again)
+        assert harness.worker(again).counters.restarts == 0
+    assert tries == ([1, 2] if may_change else [1])
+    assert [(letter.offset, letter.attempts) for letter in letters] == ([] if may_change else [(0, 1)])
+
+
+async def test_a_record_that_blocks_its_partition_is_logged() -> None:
+    handled: list[int] = []
+    retry = Retry(attempts_max=1_000, backoff_s=0.01, backoff_max_s=0.01)
+
+    @function(on=Order, ordering="key", concurrency=2, retry=retry)
+    async def stuck(order: Order, ctx: Context) -> None:
+        if order.number == 0 and len(handled) < 1_000:
+            raise TemporaryError("the warehouse is away")
+        handled.append(order.number)
+
+    limits = dataclasses.replace(LIMITS, span_records_max=300, fetch_records_max=50)
+    with capture_logs() as logs:
+        async with Harness(stuck, topics=[LARGE], limits=limits, clock=SystemClock()) as harness:
+            await harness.publish_records(*(good(number, 0) for number in range(600)))
+
+            def named() -> list[Any]:
+                return [log for log in logs if log.get("action") == "fetch.held_up"]
+
+            (log,) = await eventually(named, "the log names the record")
+            assert log["record"] == "shop.orders:0:0"
+            assert log["attempt"] is None or log["attempt"] > 1
+            handled.extend([-1] * 1_000)
+            await eventually(lambda: len(handled) == 1_600, "it goes on once the record is done")
+            assert len(named()) == 1
+
+
+JOBS = [TopicSpec(name="cpu.jobs", partitions=1)]
+
+
+async def test_concurrency_is_the_number_of_cpu_bound_processes() -> None:
+    async with Harness(work, topics=JOBS, clock=SystemClock()) as harness:
+        await deliver(harness, *(Job(number=number) for number in range(40)), Job(number=99, kind="later"))
+        done = await harness.emitted(Done)
+        assert sorted(each.number for each in done) == [*range(40), 99, 99]
+        pids = {each.pid for each in done} - {0}
+        assert len(pids) == 2
+        assert os.getpid() not in pids
+    await eventually(lambda: not any(Path(f"/proc/{pid}").exists() for pid in pids), "the processes have ended", 10)
+
+
+async def test_a_blocked_cpu_bound_handler_is_killed() -> None:
+    async with Harness(work, topics=JOBS, clock=SystemClock()) as harness:
+        await harness.publish(Job(number=0, kind="stuck"), *(Job(number=number) for number in range(1, 9)))
+        await harness.until_idle(40)
+        (letter,) = await harness.dead_letters(work)
+        assert letter.offset == 0
+        assert "timeout_s=3" in letter.error_message
+        assert len(await harness.emitted(Done)) == 8
+
+
+async def test_errors_of_cpu_bound_handlers_are_returned_unchanged() -> None:
+    async with Harness(work, topics=JOBS, clock=SystemClock()) as harness:
+        await deliver(harness, *(Job(number=number, kind=kind) for number, kind in enumerate(("bad", "odd", "crash"))))
+        bad, odd = sorted(await harness.dead_letters(work), key=lambda letter: letter.offset)
+        assert (bad.attempts, bad.error_message) == (1, "bad job")
+        assert (odd.attempts, odd.error_message) == (2, "OddError: oddly")
+        assert "cpu_app.py" in odd.error_stack
+        assert [each.number for each in await harness.emitted(Done)] == [2]
+
+
+async def test_cpu_bound_functions_support_batches() -> None:
+    async with Harness(many, topics=JOBS) as harness:
+        await deliver(harness, Job(number=0), Job(number=1, kind="bad"), Job(number=2, kind="once"), Job(number=3))
+        (letter,) = await harness.dead_letters(many)
+        assert letter.offset == 1
+        assert sorted(each.number for each in await harness.emitted(Done)) == [0, 2, 3]
+
+
+async def test_an_undeclared_use_stops_a_cpu_bound_function() -> None:
+    @function(on=Job, cpu_bound=True)
+    def hidden(job: Job, ctx: Context) -> None: ...
+
+    for each, message in ((cpu_app.undeclared, "declares nothing"), (hidden, "define it at the top level")):
+        async with Harness(each, topics=JOBS) as harness:
+            await harness.publish(Job(number=0))
+            with pytest.raises(DeclarationError, match=message):
+                await harness.until_idle()
+
+
+def test_a_cpu_bound_function_has_no_tables() -> None:
+    with pytest.raises(FunctionDefinitionError, match="no tables"):
+        function(on=Job, cpu_bound=True, tables=["t"])(lambda job, ctx: None)
+
+
+async def test_a_cpu_bound_process_ends_with_its_parent() -> None:
+    script = """
+import asyncio
+from sixfold.worker import executor
+from tests.support.cpu_app import work
+async def main():
+    print((await executor.HandlerProcess(work)._started()).pid, flush=True)
+    await asyncio.Event().wait()
+asyncio.run(main())
+"""
+    parent = await asyncio.create_subprocess_exec(sys.executable, "-c", script, stdout=asyncio.subprocess.PIPE)
+    assert parent.stdout is not None
+    pid = int(await parent.stdout.readline())
+    os.kill(pid, 0)
+    parent.kill()
+    await parent.wait()
+    await eventually(lambda: not leftovers.lives(pid), "the child has ended", 10)

@@ -1,0 +1,249 @@
+"""Running functions in a process: topics, reports and skipped records."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import operator
+import re
+import uuid
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import msgspec
+import pytest
+from structlog.testing import capture_logs
+from tests.runtime.sample_events import ONE, Bill, Order, orders, record_of, until_committed
+from tests.support.waiting import CLOCK, becomes, deliver, eventually
+
+from sixfold import Batch, BatchContext, Breaker, Context, Event, PermanentError, TemporaryError, Tumbling, function
+from sixfold import clock as clocks
+from sixfold.bus import NewRecord, TopicSpec
+from sixfold.bus.base import Bus, TopicPartition
+from sixfold.context import UndeclaredEmitError
+from sixfold.function import AnyFunction
+from sixfold.process import Process
+from sixfold.telemetry import metrics
+from sixfold.telemetry.metrics import BATCH_BOUNDS, HEARTBEAT_S, INTERVAL_S, Counters
+from sixfold.testing import Harness, ManualClock
+from sixfold.worker import runner
+from sixfold.worker.runner import create_topics, run_functions
+from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.types.system import FunctionReport, ProcessMetricsReported
+
+
+@function(on=Order, emits=[Bill])
+async def bill(order: Order, ctx: Context) -> None:
+    if order.number % 10 == 0:
+        raise PermanentError("never")
+    ctx.emit(Bill(number=order.number))
+
+
+@function(on=Order)
+async def bad(order: Order, ctx: Context) -> None:
+    ctx.emit(Bill(number=order.number))
+
+
+@contextlib.asynccontextmanager
+async def run(harness: Harness, *functions: AnyFunction) -> AsyncIterator[asyncio.Task[None]]:
+    task = asyncio.create_task(run_functions(harness.process, functions, stopping=harness.process.stopping))
+    try:
+        yield task
+    finally:
+        harness.process.stopping.set()
+        await asyncio.wait([task])
+
+
+async def last_report(harness: Harness) -> ProcessMetricsReported | None:
+    reports = await harness.emitted(ProcessMetricsReported)
+    return reports[-1] if reports else None
+
+
+async def test_a_function_waits_for_its_deleted_topic() -> None:
+    clock = ManualClock()
+    async with Harness(bill, clock=clock) as harness:
+        await harness.stop()
+        await harness.bus.delete_topic("shop.orders")
+        with capture_logs() as logs:
+            harness.start()
+            await eventually(lambda: [each for each in logs if each.get("action") == "topics.waiting"], "it says so")
+            await harness.bus.create_topics([TopicSpec(name="shop.orders")])
+            await harness.publish(Order(number=1))
+
+            async def answered() -> bool:
+                clock.advance(1)
+                return await harness.emitted(Bill) == [Bill(number=1)]
+
+            await eventually(answered, "it goes on")
+        assert [each["action"] for each in logs if each["log_level"] != "info"] == ["topics.waiting"]
+
+
+async def test_a_process_is_ready_when_its_topics_exist() -> None:
+    async with Harness(events=[Order, Bill, ProcessMetricsReported]) as harness:
+        ready = asyncio.Event()
+        work = run_functions(harness.process, [bill], stopping=harness.process.stopping, ready=ready.set)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(work)
+            await ready.wait()
+            assert {*bill.topics, Bill.__event__.topic, bill.dead_letter_topic} <= (await harness.bus.topics()).keys()
+            harness.process.stopping.set()
+
+
+@function(on=Order, breaker=Breaker(failure_threshold=2, reset_timeout_s=1000.0), timeout_s=12.0)
+async def failing(order: Order, ctx: Context) -> None:
+    raise TemporaryError("down", delay_s=0.0)
+
+
+@function(on=Order, batch=Batch(size=100, window_s=0.01), ordering="none")
+async def batched(orders: list[Order], ctx: BatchContext) -> None: ...
+
+
+async def test_a_process_reports_its_counters_and_its_end() -> None:
+    clock = ManualClock()
+    async with Harness(events=[Order, Bill, ProcessMetricsReported], clock=clock) as harness:
+        await harness.publish(*orders(100))
+        async with run(harness, bill, failing, batched) as task:
+
+            async def told() -> dict[str, FunctionReport] | None:
+                clock.advance(INTERVAL_S)
+                report = await last_report(harness)
+                found = {each.function: each for each in report.functions} if report else {}
+                done = [found[each.name].records == 100 for each in (bill, batched) if found]
+                stored = done and all(done) and found[bill.name].dead_letters == 10
+                return found if stored and found[failing.name].breaker == "open" else None
+
+            found = await eventually(told, "the report has it all")
+        assert task.exception() is None
+        assert found is not None
+        first, second, counts = found["failing"], found["batched"], found["bill"]
+        assert first.breaker_openings >= 1
+        assert (first.topics, first.start, first.timeout_s) == (["shop.orders"], "earliest", 12.0)
+        assert (second.breaker, second.batch_records) == ("", 100)
+        assert sum(second.batch_counts) == second.attempts
+        assert len(second.batch_counts) == len(BATCH_BOUNDS) + 1
+        assert (counts.attempts, counts.failures, counts.dead_letters, counts.emitted) == (100, 10, 10, 90)
+        assert sum(counts.duration_counts) == 100
+        assert (counts.running, counts.retrying, counts.halted) == (0, 0, "")
+        last = await last_report(harness)
+        assert last is not None
+        assert (last.process, last.stopped) == ("harness", True)
+        page = metrics.render(metrics.of_reports([msgspec.structs.replace(last, stopped=False)]))
+        assert 'sixfold_function_records_total{function="bill",process="harness"} 100' in page
+        assert 'sixfold_function_duration_seconds_count{function="bill",process="harness"} 100' in page
+
+
+async def test_a_halted_function_does_not_stop_the_others() -> None:
+    clock = ManualClock()
+    async with Harness(events=[Order, Bill, ProcessMetricsReported], clock=clock) as harness:
+        await create_topics(harness.bus, [bill, bad])
+        await harness.publish(*orders(1, 10))
+        async with run(harness, bill, bad) as task:
+            await until_committed(harness, "bill", 9)
+
+            async def halted() -> bool:
+                clock.advance(metrics.INTERVAL_S)
+                report = await last_report(harness)
+                return report is not None and any("add it to emits=" in each.halted for each in report.functions)
+
+            await eventually(halted, "the halt is reported")
+            assert not task.done()
+        assert isinstance(task.exception(), UndeclaredEmitError)
+        assert sum((await harness.bus.committed("bad")).values()) == 0
+
+
+async def test_a_process_ends_with_the_error_of_its_only_function() -> None:
+    async with Harness(events=[Order, Bill, ProcessMetricsReported]) as harness:
+        await create_topics(harness.bus, [bad])
+        await harness.publish(Order(number=1))
+        with pytest.raises(UndeclaredEmitError):
+            await asyncio.wait_for(run_functions(harness.process, [bad], stopping=harness.process.stopping), timeout=20)
+
+
+async def test_an_idle_process_reports_regularly() -> None:
+    clock = ManualClock()
+    async with Harness(events=[ProcessMetricsReported], clock=clock) as harness:
+        reporter = runner.Reporter(harness.process, [Counters("f")])
+        for _ in range(int(HEARTBEAT_S / INTERVAL_S) * 3):
+            await reporter.report()
+            clock.advance(INTERVAL_S)
+        assert len(await harness.emitted(ProcessMetricsReported)) == 3
+
+
+class Note(Event, topic="shop.orders", key="number"):
+    number: int
+
+
+ORDERS = Tumbling(name="orders", size_s=60, initial=0, add=operator.add)
+
+
+async def test_skipped_records_are_counted_and_logged_by_reason() -> None:
+    @function(on=Order, tables=["orders"], filter={"value": {"number": [{"numeric": ["<", 900]}]}})
+    async def take(order: Order, ctx: Context) -> None:
+        await ctx.window(ORDERS).add("all", order.number * 1000, 1)
+
+    async with Harness(take, topics=ONE, events=[Note, ProcessMetricsReported]) as harness:
+        with capture_logs() as logs:
+            await harness.publish(Order(number=800), Order(number=1), Order(number=900), Order(number=901))
+            (first, *_) = await harness.records("shop.orders")
+            again = NewRecord(first.topic, first.value, first.key, first.headers)
+            newer = NewRecord("shop.orders", b"?", b"k", [("ce_type", b"order.cancelled")])
+            await harness.publish_records(again, newer, NewRecord("shop.orders", None, b"k"))
+            await deliver(harness, *(Note(number=number) for number in range(250)))
+        await runner.Reporter(harness.process, [harness.worker(take).counters]).report()
+        page = metrics.render(metrics.of_reports(await harness.emitted(ProcessMetricsReported)))
+        found = re.findall(r'^sixfold_function_skipped_total\{.*reason="(\w+)".*\} (\d+)$', page, re.MULTILINE)
+        once = dict.fromkeys(("late", "duplicate", "unknown_type", "tombstone"), "1")
+        assert dict(found) == once | {"filter": "2", "other_type": "250"}
+        assert await harness.dead_letters(take) == []
+    lines = [(each["reason"], each["log_level"], each["records"]) for each in logs if each.get("action") == "skip"]
+    assert sorted(lines) == [
+        ("duplicate", "debug", 1),
+        ("filter", "debug", 1),
+        ("late", "warning", 1),
+        ("other_type", "info", 1),
+        ("other_type", "info", 10),
+        ("other_type", "info", 100),
+        ("tombstone", "warning", 1),
+        ("unknown_type", "warning", 1),
+    ]
+
+
+pytestmark = pytest.mark.timeout(180)
+
+
+class Hit(Event, topic=f"skipped-{uuid.uuid4().hex[:8]}.hits", key="page"):
+    page: str
+
+
+async def test_records_deleted_before_they_were_read_are_counted_and_logged(bus: Bus, tmp_path: Path) -> None:
+    topic, handled = Hit.__event__.topic, list[str]()
+
+    @function(on=Hit, name=f"{topic}.summer")
+    async def summer(hit: Hit, ctx: Context) -> None:
+        handled.append(hit.page)
+
+    async def publish(*pages: str, age_ms: int = 0) -> None:
+        stamp_ms = clocks.now_ms(CLOCK) - age_ms
+        await bus.publish([record_of(Hit(page=page), timestamp_ms=stamp_ms) for page in pages])
+
+    async def run_until(pages: list[str]) -> runner.FunctionRunner:
+        process = Process(name="test", data_dir=tmp_path, registry=TypeRegistry([Hit]), bus=bus)
+        run = runner.FunctionRunner(summer, process)
+        task = asyncio.create_task(run.run(process.stopping))
+        await eventually(lambda: handled == pages, f"it handled {pages}", 60)
+        process.stopping.set()
+        await task
+        return run
+
+    await bus.create_topics([TopicSpec(name=topic, partitions=1)])
+    await publish("a", age_ms=3_600_000)
+    await run_until(["a"])
+    await publish("b", "c", "d", age_ms=3_600_000)
+    await bus.alter_topic(TopicSpec(name=topic, partitions=1, retention_ms=60_000))
+    await becomes(lambda: bus.offsets(TopicPartition(topic, 0)), (4, 4), 45)
+    await publish("e")
+    with capture_logs() as logs:
+        run = await run_until(["a", "e"])
+    said = f"3 records of {topic}:0 were deleted before {summer.name} read them"
+    assert [each["log_level"] for each in logs if each["event"] == said] == ["warning"]
+    assert {reason.value: count for reason, count in run.counters.skips.counts.items()} == {"deleted": 3}

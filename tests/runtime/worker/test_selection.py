@@ -1,0 +1,224 @@
+"""Filters, start positions and declarations of functions."""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime
+from typing import Any
+
+import msgspec
+import pytest
+from tests.runtime.sample_events import ONE, noting, record_of
+from tests.support.waiting import deliver, eventually
+
+from sixfold import Batch, Breaker, Context, Event, Retry, TemporaryError, function
+from sixfold.bus import EARLIEST, LATEST, NewRecord, TopicSpec
+from sixfold.bus.base import Start
+from sixfold.function import FunctionDefinitionError
+from sixfold.testing import LIMITS, Harness, ManualClock
+
+
+class Order(Event, topic="shop.orders", key="number"):
+    number: int
+    country: str = "de"
+    tags: list[str] = msgspec.field(default_factory=list)
+
+
+GERMAN = {"value": {"country": ["de"]}}
+
+
+@pytest.mark.parametrize(
+    ("pattern", "expected"),
+    [
+        ({"value": {"country": ["fr"]}}, [1]),
+        ({"value": {"tags": [{"prefix": "gift"}]}}, [2]),
+        ({"key": ["3"]}, [3]),
+        ({"headers": {"tenant": ["acme"]}}, [0, 2]),
+        ({"headers": {"tenant": ["acme"]}, "value": {"number": [{"numeric": [">", 0]}]}}, [2]),
+        ({"attributes": {"source": [{"wildcard": "/shop/*"}], "id": ["o-1", "o-2"]}}, [1, 2]),
+        ({"offset": [{"numeric": [">=", 2]}], "partition": [0], "topic": ["shop.orders"], "timestamp": [5]}, [2, 3]),
+        ({"$or": [{"value": {"country": ["fr"]}}, {"headers": {"tenant": ["acme"]}}]}, [0, 1, 2]),
+        ([{"key": ["0"]}, {"key": ["1"]}], [0, 1]),
+    ],
+)  # fmt: skip
+async def test_a_filter_can_use_each_part_of_a_record(pattern: Any, expected: list[int]) -> None:
+    seen: list[int] = []
+    take = noting(seen, on=Order, filter=pattern)
+    orders = [Order(number=0), Order(number=1, country="fr"), Order(number=2, tags=["x", "gift-1"]), Order(number=3)]
+    async with Harness(take, topics=ONE) as harness:
+        for order, tenant in zip(orders, (b"acme", b"other", b"acme", b"other"), strict=True):
+            named: Any = {"event_id": f"o-{order.number}", "source": "/shop/eu", "headers": [("tenant", tenant)]}
+            await deliver(harness, record_of(order, timestamp_ms=5, **named))
+        assert harness.worker(take).counters.skipped == len(orders) - len(expected)
+        assert await harness.dead_letters(take) == []
+    assert seen == expected
+
+
+async def test_an_undecodable_value_is_parked_if_the_filter_needs_it() -> None:
+    seen: list[int] = []
+    take = noting(seen, on=Order, filter={"key": ["a"], **GERMAN})
+    async with Harness(take, topics=ONE) as harness:
+        for key in (b"a", b"b"):
+            await harness.publish_records(NewRecord("shop.orders", b"?", key=key, headers=[("ce_type", b"order")]))
+        await harness.until_idle()
+        assert [letter.key for letter in await harness.dead_letters(take)] == [b"a"]
+    assert seen == []
+
+
+async def test_a_record_older_than_age_max_s_is_parked() -> None:
+    clock = ManualClock()
+    seen: list[int] = []
+
+    @function(on=Order, retry=Retry(attempts_max=1000, backoff_s=10, jitter=0, age_max_s=60))
+    async def take(order: Order, ctx: Context) -> None:
+        seen.append(order.number)
+        if order.number == 1:
+            raise TemporaryError("never works")
+
+    async with Harness(take, topics=ONE, clock=clock) as harness:
+        await harness.publish_records(record_of(Order(number=0), timestamp_ms=5))  # of 1970
+        await deliver(harness, Order(number=1))
+        await deliver(harness, Order(number=2))
+        old, failed = await harness.dead_letters(take)
+        assert (old.offset, old.attempts) == (0, 1)
+        assert "more than age_max_s=60" in old.error_message
+        assert (failed.offset, failed.attempts, failed.error_message) == (1, 4, "never works")
+    assert seen == [1] * 4 + [2], "at 0, 10, 30 and 60 seconds; at 90 it would be too old"
+
+
+async def test_a_test_call_of_an_open_breaker_is_one_attempt() -> None:
+    """With the defaults, an outage of two minutes parks nothing, and one of an hour two records."""
+    for down_s, parked in ((120, 0), (3600, 2)):
+        clock = ManualClock()
+
+        @function(on=Order, breaker=Breaker(), retry=Retry(jitter=0))
+        async def take(order: Order, ctx: Context, down_s: int = down_s, clock: ManualClock = clock) -> None:
+            if clock.monotonic() < down_s:
+                raise ConnectionError("the bank does not answer")
+
+        async with Harness(take, topics=ONE, clock=clock) as harness:
+            await deliver(harness, *(Order(number=number) for number in range(20)))
+            assert len(await harness.dead_letters(take)) == parked
+
+
+@pytest.mark.parametrize("batch", [None, Batch(size=1, window_s=0)])
+async def test_skipped_records_do_not_affect_the_breaker(batch: Batch | None) -> None:
+    clock = ManualClock()
+    calls: list[float] = []
+
+    retry = Retry(attempts_max=50, backoff_s=0.1, backoff_max_s=0.1, jitter=0)
+    breaker = Breaker(failure_threshold=3, reset_timeout_s=60, pause_max_s=60)
+
+    @function(on=Order, filter=GERMAN, retry=retry, ordering="none", breaker=breaker, batch=batch)
+    async def take(order: Any, ctx: Any) -> None:
+        calls.append(clock.monotonic())
+        if clock.monotonic() < 300:
+            raise ConnectionError("the bank does not answer")
+
+    async with Harness(take, topics=ONE, clock=clock) as harness:
+        for number in range(4):
+            await harness.publish(Order(number=number), *(Order(number=100 + n, country="fr") for n in range(5)))
+        await harness.until_idle()
+        assert await harness.dead_letters(take) == []
+    down = [at for at in calls if at < 300]
+    assert 3 + 4 <= len(down) <= 3 + 6, "three that opened it, then one trial a minute"
+    assert len(calls) == len(down) + 4
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ({"on_failure": "shop.orders"}, "is also consumed by the function"),
+        ({"start": "yesterday"}, 'expected "earliest", "latest" or a datetime with a zone'),
+        ({"start": datetime.datetime(2026, 11, 25)}, "has no time zone"),  # noqa: DTZ001
+        ({"ordering": "keys"}, "ordering='keys', expected one of partition, key, none"),
+        ({"timeout_s": 0}, "timeout_s is 0, expected more than 0 seconds"),
+        ({"batch": 100}, "batch=100, expected a Batch(…)"),
+        ({"batch": Batch(size=0)}, "expected size 1 to 10,000"),
+        ({"batch": Batch(size=10_001)}, "expected size 1 to 10,000"),
+        ({"batch": Batch(window_s=-1)}, "expected size 1 to 10,000"),
+        ({"batch": Batch(bytes_max=0)}, "expected size 1 to 10,000"),
+        ({"retry": Retry(mode="topics")}, "retry: mode='topics', expected one of in_place, topic"),  # type: ignore[arg-type]
+        ({"retry": Retry(attempts_max=0)}, "attempts_max is 0, expected 1 or more"),
+        ({"retry": Retry(backoff_s=-1)}, "backoff_s is -1 and backoff_max_s 30, expected 0 or more seconds"),
+        ({"retry": Retry(jitter=20)}, "jitter is 20, expected a share from 0 to 1"),
+        ({"retry": Retry(age_max_s=0)}, "age_max_s is 0, expected more than 0 seconds, or None"),
+        ({"retry": Retry(mode="topic"), "tables": ["sums"]}, "records from a retry topic arrive out of order"),
+        ({"delivery": "effectively-once", "ordering": "none"}, "do not run at once"),
+        ({"delivery": "sometimes"}, "expected one of at-least-once, effectively-once, exactly-once"),
+        ({"tables": ["rows"], "dedupe_s": 0}, "dedupe_s is 0, expected 1 or more seconds"),
+        ({"tables": ["sixfold-seen"]}, "'sixfold-seen' is reserved"),
+        ({"standby": True}, "without stored rows there is nothing to replicate"),
+        ({"on_decrypt_error": "skip"}, "on_decrypt_error='skip', expected one of error, keep"),
+        ({"cpu_bound": True}, "needs a sync handler"),
+        ({"filter": {"country": ["de"]}}, "take: filter: country: not a field of a record; expected one of topic, "),
+        ({"filter": {"$or": [{"value": {"a": [1]}}, {"colour": ["red"]}]}}, "filter: colour: not a field of a record"),
+        ({"filter": {"value": {"country": "de"}}}, "filter: value.country: expected an array of alternatives"),
+        ({"filter": [5]}, "filter: the pattern: expected an object, found 5"),
+        *(
+            ({option: ["orders"]}, f"take: {option}= contains 'orders', expected an event class")
+            for option in ("on", "emits", "replies", "reads")
+        ),
+    ],
+)
+def test_an_invalid_declaration_is_rejected(arguments: dict[str, Any], message: str) -> None:
+
+    async def take(order: Order, ctx: Context) -> None: ...
+
+    with pytest.raises(FunctionDefinitionError) as refused:
+        function(**{"on": Order, **arguments})(take)
+    assert message in str(refused.value)
+
+
+def test_a_handler_takes_an_event_and_a_context() -> None:
+    for wrong in (lambda order: None, lambda order, ctx, more: None):
+        with pytest.raises(
+            FunctionDefinitionError, match=r"take: the handler takes \(order.*\), expected \(event, ctx\)"
+        ):
+            function(on=Order, name="take")(wrong)
+
+
+def test_one_table_needs_no_list() -> None:
+    take = noting([], tables="totals")
+    assert (take.tables, take.delivery) == (("totals",), "effectively-once")
+
+
+def test_start_is_a_keyword_or_a_time() -> None:
+    at = datetime.datetime(2014, 11, 12, 17, tzinfo=datetime.UTC)
+    starts = [noting([], start=start).start for start in ("earliest", "latest", at)]
+    assert starts == [EARLIEST, LATEST, Start("timestamp", 1415811600000)]
+
+
+async def test_a_topic_pattern_includes_topics_that_are_created_later() -> None:
+    seen: list[tuple[str, int]] = []
+
+    @function(on=Order, topics="tenants.*", name="tenants.take", retry=Retry(attempts_max=1))
+    async def take(order: Order, ctx: Context) -> None:
+        seen.append((ctx.record.topic, order.number))
+        if order.number == 2:
+            raise ValueError("two")
+
+    limits = dataclasses.replace(LIMITS, topics_s=0.05)
+    topics = [TopicSpec(name="tenants.acme"), TopicSpec(name="others.x")]
+    async with Harness(take, topics=topics, limits=limits) as harness:
+        for topic, number in (("tenants.acme", 1), ("tenants.acme", 2), ("others.x", 3)):
+            await harness.publish_records(record_of(Order(number=number), topic=topic))
+        await harness.until_idle()
+        assert sorted(seen) == [("tenants.acme", 1), ("tenants.acme", 2)]
+        (letter,) = await harness.dead_letters(take)
+        assert (letter.topic, letter.offset) in {("tenants.acme", 0), ("tenants.acme", 1)}
+        await harness.bus.create_topics([TopicSpec(name="tenants.globex", partitions=1)])
+        await harness.publish_records(record_of(Order(number=4), topic="tenants.globex"))
+        await eventually(lambda: ("tenants.globex", 4) in seen, "the new topic is read", 10)
+        await harness.until_idle()
+        assert len(seen) == 3, "what was handled before is not handled again"
+
+
+async def test_a_late_start_does_not_skip_records_of_new_topics() -> None:
+    seen: list[int] = []
+    take, limits = noting(seen, on=Order, topics="tenants.*", start="latest"), dataclasses.replace(LIMITS, topics_s=0.3)
+    async with Harness(take, topics=[TopicSpec(name="tenants.acme", partitions=1)], limits=limits) as harness:
+        await harness.until_idle()
+        await harness.bus.create_topics([TopicSpec(name="tenants.globex", partitions=1)])
+        await harness.publish_records(record_of(Order(number=4), topic="tenants.globex"))
+        await eventually(lambda: seen == [4], "the new topic is read", 5)

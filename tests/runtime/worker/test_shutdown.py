@@ -1,0 +1,395 @@
+"""Workers that are stopped, rebalanced or stuck, or whose bus fails."""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import contextlib
+import dataclasses
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from typing import Any
+
+import pytest
+from structlog.testing import capture_logs
+from tests.runtime.sample_events import ONE, Bill, Order, beside, noting, orders, until_committed
+from tests.support.waiting import eventually
+from tests.support.wrapped import WrappedBus
+
+from sixfold import Breaker, Context, Retry, TemporaryError, errors, function
+from sixfold.bus import BusUnavailableError, DiskFullError, FencedError, TopicSpec, UnknownTopicError
+from sixfold.function import AnyFunction
+from sixfold.testing import LIMITS, Harness, ManualClock
+from sixfold.worker import runner, settings
+from sixfold.worker.worker import LOOKS, Worker
+
+FOUR = [TopicSpec(name="shop.orders", partitions=4)]
+
+
+def shares(*workers: Worker | None) -> list[int]:
+    return [0 if worker is None else len(worker.backlog()) for worker in workers]
+
+
+async def test_a_stop_waits_for_the_running_handler_and_commits() -> None:
+    begun, gate = asyncio.Event(), asyncio.Event()
+    handled: list[int] = []
+
+    @function(on=Order, emits=[Bill], name="stopped")
+    async def stopped(order: Order, ctx: Context) -> None:
+        begun.set()
+        await gate.wait()
+        handled.append(order.number)
+        ctx.emit(Bill(number=order.number))
+
+    async with Harness(stopped, topics=ONE) as harness:
+        await harness.publish(*orders(10))
+        await begun.wait()
+        stop = asyncio.create_task(harness.stop())
+        await asyncio.sleep(0)
+        gate.set()
+        await stop
+        assert handled == [0]
+        assert sum((await harness.bus.committed("stopped")).values()) == 1
+        assert await harness.emitted(Bill) == [Bill(number=0)]
+        harness.start()
+        await harness.until_idle()
+        assert handled == list(range(10))
+
+
+async def test_a_stop_has_a_deadline() -> None:
+    stuck = asyncio.Event()
+
+    async def never(commit: Any, **options: Any) -> None:
+        await asyncio.Event().wait()
+
+    @function(on=Order, name="hung")
+    async def hung(order: Order, ctx: Context) -> None:
+        if order.number == 1:
+            stuck.set()
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
+            await asyncio.Event().wait()
+
+    limits = dataclasses.replace(LIMITS, drain_s=0.5)
+    loop = asyncio.get_running_loop()
+    async with Harness(events=[Order], topics=ONE) as harness:
+        await harness.publish(*orders(2))
+        async with beside(harness, hung, WrappedBus(harness.bus, commit=never), limits=limits):
+            await stuck.wait()
+            begun = loop.time()
+        assert limits.stop_s - 0.1 <= loop.time() - begun <= limits.stop_s + 0.5
+
+
+async def test_a_stop_cancels_an_endless_handler_without_counting_the_attempt() -> None:
+    begun = asyncio.Event()
+    attempts: list[int] = []
+
+    @function(on=Order, name="endless")
+    async def endless(order: Order, ctx: Context) -> None:
+        attempts.append(ctx.attempt)
+        begun.set()
+        if len(attempts) == 1:
+            await asyncio.Event().wait()
+
+    async with Harness(endless, limits=dataclasses.replace(LIMITS, drain_s=0.05)) as harness:
+        await harness.publish(Order(number=1))
+        await begun.wait()
+        await harness.stop()
+        assert sum((await harness.bus.committed("endless")).values()) == 0
+        harness.start()
+        await harness.until_idle()
+    assert attempts == [1, 1]
+
+
+async def test_a_rebalance_does_not_repeat_a_running_record() -> None:
+    handled: collections.Counter[int] = collections.Counter()
+    begun, gate = asyncio.Event(), asyncio.Event()
+
+    @function(on=Order, name="moving", ordering="key", concurrency=16)
+    async def moving(order: Order, ctx: Context) -> None:
+        begun.set()
+        await gate.wait()
+        handled[order.number] += 1
+
+    async with Harness(moving, topics=FOUR) as harness:
+        await harness.publish(*orders(200))
+        await begun.wait()
+        async with beside(harness, moving) as second:
+            gate.set()
+            await eventually(lambda: shares(harness.worker(moving), second.worker) == [2, 2], "they are shared")
+            await harness.until_idle()
+        assert await harness.dead_letters(moving) == []
+    assert handled == dict.fromkeys(range(200), 1)
+
+
+async def test_a_member_that_releases_too_late_is_fenced_and_continues() -> None:
+    stuck, gate = asyncio.Event(), asyncio.Event()
+    handled: collections.Counter[int] = collections.Counter()
+    first = True
+
+    @function(on=Order, emits=[Bill], name="late", ordering="key", concurrency=16)
+    async def late(order: Order, ctx: Context) -> None:
+        nonlocal first
+        if first:
+            first = False
+            stuck.set()
+            while not gate.is_set():
+                with contextlib.suppress(asyncio.CancelledError):
+                    await gate.wait()
+        handled[order.number] += 1
+        ctx.emit(Bill(number=order.number))
+
+    limits = dataclasses.replace(LIMITS, revoke_s=0.3)
+    async with Harness(late, topics=FOUR, limits=limits) as harness:
+        await harness.publish(*orders(100))
+        await stuck.wait()
+        async with beside(harness, late, limits=limits) as second:
+            await eventually(lambda: shares(second.worker) == [2], "the second member has its share")
+            gate.set()
+            await harness.until_idle()
+            await eventually(lambda: shares(harness.worker(late), second.worker) == [2, 2], "both go on")
+        assert harness.worker(late).counters.restarts == 0
+        assert sorted(each.number for each in await harness.emitted(Bill)) == list(range(100))
+    assert set(handled) == set(range(100))
+
+
+class Copying:
+    def __init__(self, harness: Harness, run: runner.FunctionRunner, handled: collections.Counter[int]) -> None:
+        self.harness, self.run, self.handled = harness, run, handled
+
+    async def until_copied(self) -> None:
+        await until_committed(self.harness, "copy", 100)
+        assert sorted(each.number for each in await self.harness.emitted(Bill)) == list(range(100))
+
+
+@contextlib.asynccontextmanager
+async def copying(
+    settle: Sequence[Exception] = (), fetch: Sequence[Exception] = (), clock: ManualClock | None = None
+) -> AsyncIterator[Copying]:
+    """A function that copies 100 orders, on a bus that raises these errors."""
+    handled: collections.Counter[int] = collections.Counter()
+
+    @function(on=Order, emits=[Bill], tables=["count"])
+    async def copy(order: Order, ctx: Context) -> None:
+        table = ctx.table("count")
+        table.put("n", await table.get("n", 0) + 1)
+        handled[order.number] += 1
+        ctx.emit(Bill(number=order.number))
+
+    def failing(errors: Sequence[Exception]) -> Callable[..., Awaitable[Any]]:
+        left = list(errors)
+
+        async def called(call: Callable[..., Awaitable[Any]], **options: Any) -> Any:
+            if left:
+                raise left.pop(0)
+            return await call(**options)
+
+        return called
+
+    limits = dataclasses.replace(LIMITS, bus_backoff_s=0.001)
+    async with Harness(events=[Order, Bill]) as harness:
+        await harness.publish(*orders(100))
+        bus = WrappedBus(harness.bus, commit=failing(settle), fetch=failing(fetch))
+        async with beside(harness, copy, bus, clock or ManualClock(), limits=limits) as run:
+            yield Copying(harness, run, handled)
+            assert (await harness.table(copy, "count"))["n"] > 0
+
+
+@pytest.mark.parametrize(
+    ("call", "error"),
+    [
+        ("settle", BusUnavailableError("no broker")),
+        ("settle", DiskFullError("disk full")),
+        ("fetch", BusUnavailableError("no broker")),
+    ],
+)
+async def test_a_worker_waits_for_an_unavailable_bus_and_logs_once(call: str, error: Exception) -> None:
+    errors: Any = {call: [error] * 5}
+    with capture_logs() as logs:
+        async with copying(**errors) as seen:
+            await seen.until_copied()
+    assert seen.run.counters.restarts == 0
+    assert set(seen.handled.values()) == {1}
+    assert [log["action"] for log in logs if log["action"].startswith(call)] == [f"{call}.waiting", f"{call}.resumed"]
+
+
+async def test_fencing_is_not_a_crash() -> None:
+    async with copying(settle=[FencedError("rebalance")] * 3) as seen:
+        await seen.until_copied()
+    assert (seen.run.counters.restarts, seen.run.counters.fenced) == (0, 3)
+    assert set(seen.handled.values()) == {1}
+
+
+async def test_repeated_fencing_restarts_the_worker() -> None:
+    clock = ManualClock()
+    async with copying(settle=[FencedError("forgotten")] * (LIMITS.fenced_max + 1), clock=clock) as seen:
+        await eventually(lambda: seen.run.counters.restarts == 1, "the worker gives up")
+        clock.advance(1)
+        await seen.until_copied()
+
+
+async def test_a_crashed_worker_restarts_from_the_committed_offsets() -> None:
+    clock = ManualClock()
+    async with copying(settle=[UnknownTopicError("gone")] * 2, clock=clock) as seen:
+        await eventually(lambda: seen.run.counters.restarts == 1, "the first crash")
+        clock.advance(1)
+        await eventually(lambda: seen.run.counters.restarts == 2, "the second crash")
+        clock.advance(1)
+        assert isinstance(seen.run.crash, UnknownTopicError)
+        clock.advance(1)
+        await seen.until_copied()
+        assert max(seen.handled.values()) > 1
+
+
+FAST = dataclasses.replace(LIMITS, stuck_s=60.0, drain_s=0.2, fetch_wait_s=0.01, idle_wait_s=0.01, bus_backoff_s=0.001)
+
+
+class HangingBus(WrappedBus):
+    """A bus whose first consumer blocks in one call until another one subscribes, or that is unavailable."""
+
+    def __init__(self, harness: Harness, what: str) -> None:
+        super().__init__(harness.bus, fetch=self._fetch, commit=self._commit)
+        self.what = what
+
+    @property
+    def hanging(self) -> bool:
+        return self.what == "away" or (self.what == "fetch" and self.consumers == 1)
+
+    async def _fetch(self, fetch: Callable[..., Awaitable[Any]], **options: Any) -> Any:
+        if self.what == "away":
+            raise BusUnavailableError("no broker")
+        if self.hanging:
+            await asyncio.get_running_loop().create_future()
+        return await fetch(**options)
+
+    async def _commit(self, commit: Callable[..., Awaitable[None]], **options: Any) -> None:
+        if self.what == "commit" and self.consumers == 1:
+            await asyncio.get_running_loop().create_future()
+        await commit(**options)
+
+
+@dataclasses.dataclass
+class Seen:
+    harness: Harness
+    bus: HangingBus
+    clock: ManualClock
+    run: runner.FunctionRunner
+
+    async def look(self, times: int = 1) -> None:
+        """Let the watchdog check several times."""
+        for _ in range(times):
+            await self._turn()
+            self.clock.advance(FAST.stuck_s / LOOKS)
+        await self._turn()
+
+    async def given_up(self) -> None:
+        """Let the watchdog check until the worker is replaced."""
+        looks, consumers = 0, self.bus.consumers
+        while not self.run.counters.restarts:
+            assert looks < LOOKS * 3, "the watchdog sees nothing wrong"
+            await self._turn()
+            if not self.run.counters.restarts:
+                self.clock.advance(FAST.stuck_s / LOOKS)
+            looks += not self.bus.hanging
+
+        def begun() -> bool:
+            self.clock.advance(runner.RESTART_S)  # it is counted before the wait begins, which an advance may miss
+            return self.bus.consumers > consumers
+
+        await eventually(begun, "the next worker is there")
+
+    async def _turn(self) -> None:
+        assert self.run.worker is not None
+        if self.bus.hanging:
+            await self.harness.bus.topics()  # a call to the bus and back: whatever was ready before it has run
+            return
+        worker, restarts = self.run.worker, self.run.counters.restarts
+        before = worker.sight().fetches
+        await eventually(
+            lambda: worker.sight().fetches > before or self.run.counters.restarts > restarts, "a fetch comes back"
+        )
+
+
+@contextlib.asynccontextmanager
+async def running_on(what: str, each: AnyFunction) -> AsyncIterator[Seen]:
+    async with Harness(events=[Order]) as harness:
+        await harness.publish(*orders(3))
+        clock, bus = ManualClock(), HangingBus(harness, what)
+        async with beside(harness, each, bus, clock, limits=FAST, bus_clock=clock) as run:
+            await eventually(lambda: run.worker is not None and run.worker.activity(), "the worker is there")
+            yield Seen(harness, bus, clock, run)
+
+
+@pytest.mark.parametrize("what", ["fetch", "commit"])
+async def test_a_worker_with_a_blocked_bus_call_is_restarted(what: str) -> None:
+    handled: list[int] = []
+    with capture_logs() as logs:
+        async with running_on(what, noting(handled)) as seen:
+            await eventually(lambda: what == "fetch" or len(handled) == 3, "all is handled that can be")
+            await seen.given_up()
+            await until_committed(seen.harness, "note", 3)
+            assert seen.bus.consumers == 2
+            assert sorted(set(handled)) == [0, 1, 2]
+    (line,) = [log for log in logs if log["action"] == "stuck"]
+    assert "is stuck" in line["why"]
+    assert ("a fetch does not return" if what == "fetch" else "some to commit") in line["why"]
+
+
+async def test_a_worker_with_a_handler_beyond_its_time_limit_is_restarted() -> None:
+    begun: list[int] = []
+
+    @function(on=Order, timeout_s=30.0)
+    async def stubborn(order: Order, ctx: Context) -> None:
+        begun.append(order.number)
+        if len(begun) == 1:
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
+            await asyncio.Event().wait()
+
+    async with running_on("", stubborn) as seen:
+        await eventually(lambda: begun, "the handler runs")
+        await seen.given_up()
+        await until_committed(seen.harness, "stubborn", 3)
+
+
+@function(on=Order, timeout_s=3600.0, ordering="none")
+async def slow(order: Order, ctx: Context) -> None:
+    await asyncio.Event().wait()
+
+
+async def failing(order: Order, ctx: Context) -> None:
+    raise TemporaryError("not yet", delay_s=3000.0)
+
+
+RETRIED = function(on=Order, retry=Retry(backoff_s=3000, backoff_max_s=3000))(failing)
+BREAKER = Breaker(failure_threshold=1, reset_timeout_s=5000.0, pause_max_s=5000.0)
+BROKEN = function(on=Order, breaker=BREAKER)(failing)
+
+
+@pytest.mark.parametrize(
+    ("what", "each", "counted"),
+    [
+        ("", slow, ""),
+        ("", RETRIED, "failures"),
+        ("", BROKEN, "failures"),
+        ("", noting([]), "records"),
+        ("away", slow, ""),
+    ],
+    ids=["a slow handler", "a retry", "an open circuit breaker", "nothing to do", "a bus that is away"],
+)
+async def test_a_worker_that_has_to_wait_is_not_restarted(what: str, each: AnyFunction, counted: str) -> None:
+    async with running_on(what, each) as seen:
+        await eventually(lambda: not counted or getattr(seen.run.counters, counted), "it waits")
+        await seen.look(LOOKS * 5)
+        assert seen.run.counters.restarts == 0
+
+
+def test_the_stop_timeout_also_applies_to_a_rebalance() -> None:
+    long = settings.read({settings.STOP_VARIABLE: "90"})
+    assert (long.drain_s, long.revoke_s * settings.REVOKE_SHARE) == (90, 90)
+    assert settings.read({settings.STOP_VARIABLE: "2"}).revoke_s == settings.read({}).revoke_s
+
+
+@pytest.mark.parametrize("found", ["soon", "0", "-1", "nan", "inf", "3601"])
+def test_an_invalid_stop_timeout_is_refused(found: str) -> None:
+    with pytest.raises(errors.UsageError, match=f"SIXFOLD_STOP_TIMEOUT={found}: expected seconds"):
+        settings.read({settings.STOP_VARIABLE: found})

@@ -1,0 +1,305 @@
+"""Timers, schedules and windows."""
+
+from __future__ import annotations
+
+import datetime
+import operator
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from tests.runtime.sample_events import ONE, Bill, Order, Payment, StoredRows, orders
+from tests.support.waiting import deliver
+
+from sixfold import Context, Retry, TemporaryError, function
+from sixfold.bus import TopicSpec
+from sixfold.function import FunctionDefinitionError
+from sixfold.schedule import CadenceError, Cron, Interval
+from sixfold.state.table import Table
+from sixfold.state.windows import Closed, Hopping, Session, Sliding, Spec, Tumbling, Window, WindowError
+from sixfold.testing import Harness, ManualClock
+from sixfold_events import cloudevents
+from sixfold_events.types.system import ScheduleFired
+
+HOUR = datetime.timedelta(hours=1)
+
+
+@function(on=Order, emits=Bill)
+async def remind(order: Order, ctx: Context) -> None:
+    if order.number < 0:
+        ctx.unschedule("later")
+    elif order.number >= 100:
+        ctx.schedule(HOUR, Bill(number=order.number), name="later")
+    else:
+        ctx.schedule(HOUR, Bill(number=order.number))
+
+
+async def test_a_timer_fires_at_its_time() -> None:
+    async with Harness(remind, topics=ONE) as harness:
+        await harness.publish(Order(number=1), Order(number=2), correlation_id="chain")
+        await harness.until_idle()
+        await harness.advance(3599)
+        assert await harness.emitted(Bill) == []
+        await harness.advance(1)
+        assert sorted(each.number for each in await harness.emitted(Bill)) == [1, 2]
+        records = await harness.records("shop.bills")
+        attributes = [cloudevents.attributes_of(record.headers) for record in records]
+        assert {each.correlation_id for each in attributes} == {"chain"}
+        assert len({each.id for each in attributes}) == 2
+        await harness.advance(100_000)
+        assert len(await harness.emitted(Bill)) == 2
+
+
+async def test_a_timer_that_is_due_during_a_stop_fires_later() -> None:
+    clock = ManualClock()
+    async with Harness(remind, topics=ONE, clock=clock) as harness:
+        await deliver(harness, Order(number=1))
+        await harness.stop()
+        clock.advance(86400)
+        harness.start()
+        await harness.until_idle()
+        assert await harness.emitted(Bill) == [Bill(number=1)]
+        await harness.stop()
+        harness.start()
+        await harness.advance(86400)
+        assert await harness.emitted(Bill) == [Bill(number=1)]
+
+
+async def test_a_named_timer_can_be_replaced_and_cancelled() -> None:
+    async with Harness(remind, topics=ONE) as harness:
+        await deliver(harness, Order(number=100))
+        await harness.advance(1800)
+        await deliver(harness, Order(number=101))
+        await harness.advance(1800)
+        assert await harness.emitted(Bill) == []
+        await harness.advance(1800)
+        assert await harness.emitted(Bill) == [Bill(number=101)]
+        await deliver(harness, Order(number=102), Order(number=-1))
+        await harness.advance(86400)
+        assert await harness.emitted(Bill) == [Bill(number=101)]
+
+
+async def test_a_retry_can_set_timers() -> None:
+    @function(on=Order, emits=Bill, retry=Retry(attempts_max=3, backoff_s=10, mode="topic"))
+    async def later(order: Order, ctx: Context) -> None:
+        if ctx.attempt == 1 and order.text == "old":
+            ctx.schedule(HOUR, Bill(number=-1))  # a failed attempt sets no timer
+            raise TemporaryError("once")
+        ctx.schedule(HOUR, Bill(number=1, text=order.text), name="x")
+
+    async with Harness(later) as harness:
+        await deliver(harness, Order(number=1, text="old"))
+        await harness.advance(1800)
+        await deliver(harness, Order(number=1, text="new"))
+        await harness.advance(1900)
+        assert await harness.emitted(Bill) == []
+        await harness.advance(1800)
+        assert await harness.emitted(Bill) == [Bill(number=1, text="new")]
+
+
+async def test_timers_fire_in_the_order_of_their_times() -> None:
+    @function(on=Order, emits=Bill, ordering="none", concurrency=4)
+    async def spread(order: Order, ctx: Context) -> None:
+        ctx.schedule(datetime.timedelta(seconds=order.number * 37 % 100 + 1), Bill(number=order.number))
+
+    async with Harness(spread, topics=[TopicSpec(name="shop.bills", partitions=1)]) as harness:
+        await deliver(harness, *orders(100))
+        for _ in range(21):
+            await harness.advance(5)
+        steps = [each.number * 37 % 100 // 5 for each in await harness.emitted(Bill)]
+    assert (len(steps), steps) == (100, sorted(steps))
+
+
+async def test_an_event_of_another_topic_can_cancel_a_timer() -> None:
+    @function(on=[Order, Payment], emits=Bill)
+    async def unpaid(event: Order | Payment, ctx: Context) -> None:
+        if isinstance(event, Order):
+            ctx.schedule(HOUR, Bill(number=event.number), name=f"{event.number}")
+        else:
+            ctx.unschedule(f"{event.number}")
+
+    async with Harness(unpaid) as harness:
+        await deliver(harness, *orders(20))
+        await harness.stop()
+        harness.start()
+        await deliver(harness, *(Payment(number=n) for n in range(0, 20, 2)))
+        await harness.advance(3600)
+        assert sorted(each.number for each in await harness.emitted(Bill)) == list(range(1, 20, 2))
+
+
+async def test_a_function_can_run_on_a_schedule() -> None:
+    ticks: list[str] = []
+
+    @function(every="0 3 * * *", emits=Bill)
+    async def nightly(tick: ScheduleFired, ctx: Context) -> None:
+        ticks.append(datetime.datetime.fromtimestamp(tick.at_ms / 1000, datetime.UTC).strftime("%d %H:%M"))
+
+    clock = ManualClock()  # 12 November 2014, 17:00 UTC
+    async with Harness(nightly, clock=clock) as harness:
+        await harness.until_idle()
+        await harness.advance(10 * 3600 - 1)
+        assert ticks == []
+        await harness.advance(1)
+        await harness.advance(86400)
+        assert ticks == ["13 03:00", "14 03:00"]
+        await harness.stop()
+        clock.advance(3 * 86400)
+        harness.start()
+        await harness.until_idle()
+        assert ticks == ["13 03:00", "14 03:00", "15 03:00"]
+        await harness.advance(86400)
+        assert ticks[3:] == ["18 03:00"]
+
+
+async def test_a_changed_schedule_replaces_the_old_one(tmp_path: Path) -> None:
+    """Schedules of other functions go on."""
+    seen, clock = Counter[str](), ManualClock()
+
+    async def count(tick: ScheduleFired, ctx: Context) -> None:
+        seen[tick.function] += 1
+
+    two = function(every=datetime.timedelta(minutes=10), name="two")(count)
+    for every, expected in ((datetime.timedelta(minutes=30), 2), ("* * * * *", 60)):
+        seen.clear()
+        async with Harness(function(every=every, name="one")(count), two, data_dir=tmp_path, clock=clock) as harness:
+            await harness.until_idle()
+            for _ in range(60):
+                await harness.advance(60)
+        assert seen == {"one": expected, "two": 6}
+
+
+@pytest.mark.parametrize(
+    ("every", "message"),
+    [
+        ("0 3 * *", "has 4 fields, expected 5"),
+        ("61 3 * * *", "is not a cron expression"),
+        (datetime.timedelta(0), "expected 0.1 s to a year"),
+    ],
+)
+def test_an_invalid_schedule_is_rejected(every: Any, message: str) -> None:
+    with pytest.raises(FunctionDefinitionError, match=message):
+        function(every=every)(lambda tick, ctx: None)
+
+
+def test_cron_follows_its_time_zone() -> None:
+    def times(cron: Cron, start: datetime.datetime, count: int) -> list[str]:
+        at, found = round(start.timestamp() * 1000), []
+        for _ in range(count):
+            at = cron.next_ms(at)
+            found.append(datetime.datetime.fromtimestamp(at / 1000, datetime.UTC).strftime("%m-%d %H:%M"))
+        return found
+
+    spring = datetime.datetime(2026, 3, 27, 12, tzinfo=datetime.UTC)
+    assert times(Cron("0 3 * * *", "Europe/Berlin"), spring, 3) == ["03-28 02:00", "03-29 01:00", "03-30 01:00"]
+    assert len(set(times(Cron("30 2 * * *", "Europe/Berlin"), spring, 3))) == 3
+    with pytest.raises(CadenceError, match="unknown time zone"):
+        Cron("0 3 * * *", "Europe/Atlantis")
+    assert Interval(10).next_ms(10_000) == 20_000
+
+
+async def feed(spec: Spec, events: list[tuple[str, int, int]]) -> tuple[list[Closed], int, list[Any], Table]:
+    """Closed windows, number of late events, values of `Sliding`, and the table."""
+    rows, closed, late, values = Table("w", 0, StoredRows()), [], 0, []
+    for key, at_ms, value in events:
+        added = await Window(spec, rows).add(key, at_ms, value)
+        closed += added.closed
+        late += added.late
+        values.append(None if added.late else added.value)
+    return closed, late, values, rows
+
+
+async def test_a_sliding_window_contains_the_events_before_each_event() -> None:
+    spec = Sliding(name="w", size_s=10, grace_s=5, initial=0, add=operator.add)
+    events = [("a", 1000, 1), ("b", 2000, 64), ("a", 10_999, 2), ("a", 11_000, 4), ("a", 8000, 8), ("a", 12_000, 16)]
+    _, late, values, rows = await feed(spec, [*events, ("a", 5000, 32)])
+    assert values == [1, 64, 3, 6, 9, 30, None]
+    assert late == 1
+    await Window(spec, rows).add("a", 1_000_000, 0)
+    assert await rows.get("values/a") == [[1_000_000, 0]], "what no window covers any more is gone"
+    assert not [key for key, _ in await rows.items() if key.endswith("/b")], (
+        "and so is a key that nobody sends any more"
+    )
+
+
+async def test_an_event_between_two_sessions_joins_them() -> None:
+    spec = Session(name="w", gap_s=10, grace_s=60, initial="", add=operator.add, merge=operator.add)
+    events = [("a", 0, "1"), ("a", 15_000, "3"), ("a", 8000, "2"), ("a", 30_000, "4"), ("b", 3000, "x")]
+    closed, _, _, rows = await feed(spec, [*events, ("c", 200_000, "")])  # type: ignore[list-item]
+    assert closed == [Closed("b", 3000, 13_000, "x"), Closed("a", 0, 25_000, "132"), Closed("a", 30_000, 40_000, "4")]
+    assert not [key for key, _ in await rows.items() if key.endswith(("/a", "/b"))]
+
+
+EVENTS = st.lists(st.tuples(st.sampled_from("ab"), st.integers(0, 60_000), st.integers(1, 9)), max_size=40)
+
+
+def in_time(events: list[tuple[str, int, int]], grace_ms: int) -> list[tuple[int, tuple[str, int, int]]]:
+    latest, found = 0, []
+    for event in events:
+        found.append((latest - grace_ms, event))
+        latest = max(latest, event[1])
+    return found
+
+
+@given(events=EVENTS, step_s=st.sampled_from([2, 5, 10]), grace_s=st.sampled_from([0, 3, 30]))
+async def test_fixed_windows_agree_with_the_model(events: Any, step_s: int, grace_s: int) -> None:
+    spec = Hopping(name="w", size_s=10, step_s=step_s, grace_s=grace_s, initial=0, add=operator.add)
+    model: dict[tuple[str, int], int] = {}
+    for now, (key, at, value) in in_time(events, grace_s * 1000):
+        for start in range(-10_000, 70_000, step_s * 1000):
+            if start <= at < start + 10_000 and start + 10_000 > now:
+                model[key, start] = model.get((key, start), 0) + value
+    closed, _, _, _ = await feed(spec, [*events, ("z", 10**9, 0)])
+    assert [(each.key, each.start_ms) for each in closed] == sorted(
+        {(each.key, each.start_ms) for each in closed}, key=lambda each: (each[1], each[0])
+    ) or grace_s == 0
+    assert {(each.key, each.start_ms): each.value for each in closed if each.key != "z"} == model
+    assert len(closed) == len(model)
+
+
+@given(events=EVENTS, gap_s=st.sampled_from([1, 5, 20]))
+async def test_sessions_agree_with_the_model(events: Any, gap_s: int) -> None:
+    spec = Session(name="w", gap_s=gap_s, grace_s=1000, initial=0, add=operator.add, merge=operator.add)
+    model: list[Closed] = []
+    for key in "ab":
+        for _, at, value in sorted(event for event in events if event[0] == key):
+            if model and model[-1].key == key and at < model[-1].end_ms:
+                model[-1] = Closed(key, model[-1].start_ms, at + gap_s * 1000, model[-1].value + value)
+            else:
+                model.append(Closed(key, at, at + gap_s * 1000, value))
+    closed, late, _, _ = await feed(spec, [*events, ("z", 10**9, 0)])
+    assert late == 0
+    assert sorted(closed) == sorted(model)
+
+
+@given(events=EVENTS)
+async def test_sliding_windows_agree_with_the_model(events: Any) -> None:
+    spec = Sliding(name="w", size_s=10, grace_s=8, initial=0, add=operator.add)
+    expected = []
+    for index, (now, (key, at, _)) in enumerate(in_time(events, 8000)):
+        kept = [e for before, e in in_time(events, 8000)[: index + 1] if e[1] > before]
+        inside = [value for other, when, value in kept if other == key and at - 10_000 < when <= at]
+        expected.append(None if at <= now else sum(inside))
+    _, _, values, _ = await feed(spec, events)
+    assert values == expected
+
+
+@pytest.mark.parametrize(
+    ("declare", "message"),
+    [
+        (lambda: Tumbling(name="w", size_s=0, add=operator.add), "w: size_s=0, expected 0.001 or more"),
+        (lambda: Hopping(name="w", size_s=1, step_s=2, add=operator.add), "leaves gaps between windows"),
+        (lambda: Hopping(name="w", size_s=3600, step_s=1, add=operator.add), "would belong to 3600 windows"),
+        (lambda: Session(name="w", gap_s=-1, add=operator.add, merge=operator.add), "gap_s=-1"),
+    ],
+)
+def test_an_invalid_window_is_rejected(declare: Any, message: str) -> None:
+    with pytest.raises(WindowError, match=message):
+        declare()
+
+
+async def test_an_event_before_the_epoch_is_rejected() -> None:
+    with pytest.raises(WindowError, match="the event has the time -1"):
+        await feed(Tumbling(name="w", size_s=10, add=operator.add), [("a", -1, 1)])
