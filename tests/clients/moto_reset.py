@@ -21,7 +21,7 @@ from sixfold_events import Event
 from sixfold_functions.iam.directory import Directory, open_directory
 from sixfold_functions.kms.authorization import Call, Outcome
 from sixfold_functions.kms.client import KeyRequestClient
-from sixfold_functions.kms.engine import open_desk
+from sixfold_functions.kms.engine import open_engine
 from sixfold_functions.kms.operations import lifecycle, table
 from sixfold_functions.kms.routes import request_of
 
@@ -46,14 +46,14 @@ def routes(gateway: Gateway) -> Sequence[Route]:
 
 
 async def _delete_keys(process: Process) -> None:
-    desk = await process.resources.get(open_desk)
-    await desk.catch_up(0.0)
-    if any(desk.ring.every_key()):
-        operator = desk.operator("reset")
-        request = desk.signed(request_of(str(uuid.uuid4()), DELETE_ALL_KEYS), operator)
+    engine = await process.resources.get(open_engine)
+    await engine.catch_up(0.0)
+    if any(engine.ring.every_key()):
+        operator = engine.operator("reset")
+        request = engine.signed(request_of(str(uuid.uuid4()), DELETE_ALL_KEYS), operator)
         async with KeyRequestClient(process.require_bus(), clock=process.clock) as asker:
             await asker.ask(request, operator.secret)
-        await desk.catch_up(0.0)
+        await engine.catch_up(0.0)
 
 
 def _all_keys_deleted(call: Call) -> Outcome:

@@ -8,4 +8,4 @@ from sixfold import App, Batch
 from sixfold_functions.kms import handlers
 
 checkpoint = dataclasses.replace(handlers.checkpoint, name="test.checkpoint", batch=Batch(size=20, window_s=0.1))
-app = App("quickly", (checkpoint,))
+app = App("checkpoints", (checkpoint,))
