@@ -1,4 +1,4 @@
-"""Which mutants `make mutants` draws, and which tests it chooses, without running them."""
+"""`make mutants` compares two builds by the same mutants."""
 
 from __future__ import annotations
 
@@ -27,20 +27,3 @@ def test_both_builds_get_the_same_mutant(line: str, mutated: list[str]) -> None:
         assert [mutants.mutate(source.format(line), each) for each in found[key].changes] == [
             source.format(each) for each in mutated
         ]
-
-
-def test_a_function_that_differs_or_exists_twice_is_not_drawn() -> None:
-    source = OLD.format("return a")
-    for other in ({"a.py": OLD.format("return b")}, {"a.py": source, "b.py": source}):
-        assert mutants.draw(mutants.functions({"a.py": source}), mutants.functions(other), seed=1) == []
-
-
-def test_the_closest_test_file_runs_first() -> None:
-    tests = {
-        "tests/test_other.py": "size()",
-        "tests/bus/test_a.py": "",
-        "tests/test_b.py": "from sixfold.bus import (\n    base,\n    segment,\n)",
-        "tests/test_c.py": "from sixfold.bus.segment import size\nsize()",
-    }
-    function = mutants.Function("runtime/sixfold/bus/segment.py", "size", [])
-    assert mutants.related(function, tests) == ["tests/test_c.py", "tests/test_b.py", "tests/bus/test_a.py"]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -43,11 +42,8 @@ def test_a_volume_keeps_its_word_through_faults_on_the_embedded_bus(tmp_path: Pa
 
 
 @pytest.mark.kafka
-def test_a_volume_keeps_its_word_through_faults_on_kafka(tmp_path: Path) -> None:
+def test_a_volume_keeps_its_word_through_faults_on_kafka(java: None, tmp_path: Path) -> None:
     """The broker is killed too, and a zone's network is cut."""
-    absent = [tool for tool in ("java", "mvn") if shutil.which(tool) is None]
-    if absent:
-        missing(f"{' and '.join(absent)} is missing, so no broker of its own can be started for this run")
     faults = {
         "broker killed",
         "broker paused",

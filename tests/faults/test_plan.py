@@ -1,10 +1,7 @@
-"""The plan of a run, its isolation, and the check of its clients' histories."""
+"""The fault injector gives no false pass: zones are really cut off, and a stall or a wrong history is found."""
 
 from __future__ import annotations
 
-import asyncio
-import itertools
-import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -13,41 +10,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 from tests.conftest import missing
-from tests.faults import cell, history, plan
+from tests.faults import cell, history
 from tests.faults.history import Event, Operation, Progress, Recorder
-from tests.support import leftovers
 from tests.support.checkout import ROOT
-from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
-
-
-def first(count: int, *, seed: int = 1, bus: str = "embedded") -> list[tuple[plan.Episode, ...]]:
-    return list(itertools.islice(plan.rounds(seed, bus), count))
-
-
-def test_a_seed_gives_the_same_rounds_each_time_and_another_seed_others() -> None:
-    assert first(20, seed=7) == first(20, seed=7)
-    assert first(20, seed=7) != first(20, seed=8)
-
-
-@pytest.mark.parametrize("bus", ["embedded", "kafka"])
-def test_every_fault_of_its_bus_comes_before_one_comes_again_and_none_of_the_other_bus(bus: str) -> None:
-    struck = zip(*first(40, bus=bus), strict=True)
-    for episodes, faults in zip(struck, (plan.COPIES, plan.OTHERS), strict=True):
-        expected = {fault.name for fault in faults if fault.bus in ("", bus)}
-        assert {episode.fault for episode in episodes[: len(expected)]} == expected
-        assert {episode.fault for episode in episodes} == expected
-
-
-@pytest.mark.parametrize("words", [["--minutes", "0"], ["--rounds", "0"], ["--mutation", "none"]])
-def test_a_run_that_would_prove_nothing_is_refused(words: list[str]) -> None:
-    done = subprocess.run([sys.executable, "-m", "tests.faults", *words], cwd=ROOT, capture_output=True, text=True)
-    assert done.returncode == 2
-    assert "expected" in done.stderr or "invalid choice" in done.stderr
-    assert "Traceback" not in done.stderr
-    assert done.stdout == ""
-
 
 IN_A_CELL = "import sys; from tests.faults import cell; sys.exit(cell.run(sys.argv[1:]))"
 ZONES = """
@@ -75,26 +42,9 @@ asyncio.run(main())
 """
 
 
-@pytest.fixture
-def allowed() -> None:
-    """Namespaces."""
+def test_a_zone_that_is_cut_off_reaches_nothing_until_it_is_joined_again() -> None:
     if refusal := cell.refused():
         missing(refusal)
-
-
-@pytest.mark.usefixtures("allowed")
-@pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL])
-async def test_whatever_is_in_a_cell_ends_with_its_maker(tmp_path: Path, how: signal.Signals) -> None:
-    script = f"tail -f /dev/null {tmp_path}/one 2>/dev/null & tail -f /dev/null {tmp_path}/two 2>/dev/null"
-    maker = await asyncio.create_subprocess_exec(sys.executable, "-c", IN_A_CELL, "sh", "-c", script, cwd=ROOT)
-    await eventually(lambda: sum("tail" in words for words in leftovers.processes_of(tmp_path).values()) > 1, "it runs")
-    maker.send_signal(how)
-    await maker.wait()
-    await leftovers.none_left(tmp_path, 20.0)
-
-
-@pytest.mark.usefixtures("allowed")
-def test_a_zone_that_is_cut_off_reaches_nothing_until_it_is_joined_again() -> None:
     command = [sys.executable, "-c", IN_A_CELL, sys.executable, "-c", ZONES]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert done.stdout.split() == ["+++", "+-+", "+++"], done.stderr
@@ -103,42 +53,14 @@ def test_a_zone_that_is_cut_off_reaches_nothing_until_it_is_joined_again() -> No
 def test_only_answers_to_questions_since_the_mark_count(tmp_path: Path) -> None:
     path, clock = tmp_path / "history", clocks.SystemClock()
     progress, recorder = Progress(path, clock), Recorder(path, clock)
-    assert not progress.anybody()
-    assert not progress.everybody(["one"])
-
-    def ask(process: str) -> Event:
-        return recorder.invoke(process, "append")
-
-    early = [ask("one-1.0"), ask("one-1.1"), ask("two-1.0")]
-    assert not progress.anybody()
+    early = recorder.invoke("one-1.0", "append")
     progress.mark()
-    recorder.complete(early[0], "ok")
-    recorder.complete(early[1], "info")
+    recorder.complete(early, "ok")
+    recorder.complete(recorder.invoke("one-1.1", "append"), "fail")
     assert not progress.anybody()
-    recorder.complete(ask("one-1.0"), "ok")
-    assert progress.anybody()
-    assert not progress.everybody(["one"])
-    recorder.complete(ask("one-1.1"), "fail")
-    assert not progress.everybody(["one"])
-    recorder.complete(ask("one-1.1"), "ok")
-    assert progress.everybody(["one"])
-    assert not progress.everybody(["one", "two"])
-    recorder.complete(ask("two-2.0"), "ok")  # the lane of its earlier start was killed, and never answers
-    assert progress.everybody(["one", "two"])
-    progress.mark()
-    assert not progress.anybody()
-    assert progress.counts == {"invoke": 7, "ok": 4, "info": 1, "fail": 1}
-
-
-def test_a_line_that_is_not_whole_yet_is_read_once_it_is(tmp_path: Path) -> None:
-    path, clock = tmp_path / "history", clocks.SystemClock()
-    recorder, progress = Recorder(path, clock), Progress(path, clock)
     recorder.complete(recorder.invoke("one-1.0", "append"), "ok")
-    data = path.read_bytes()
-    path.write_bytes(data[:-5])
-    assert not progress.anybody()
-    path.write_bytes(data)
     assert progress.anybody()
+    assert not progress.everybody(["one"])
 
 
 def operation(

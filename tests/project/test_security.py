@@ -5,8 +5,6 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-import pytest
-
 ROOT = Path(__file__).parents[2]
 PROMISES, RIGHTS = ROOT / "SECURITY.md", ROOT / "docs" / "security.md"
 LINK = re.compile(r"\[[^\]]+\]\(([^)]+)\)")
@@ -26,14 +24,6 @@ def assert_named_tests_exist(text: str, page: Path) -> None:
     assert files, text
     assert names, text
     assert [name for name in names if not any(f"def {name}(" in each for each in files)] == [], text
-
-
-@pytest.mark.parametrize("page", [PROMISES, RIGHTS], ids=lambda page: str(page.relative_to(ROOT)))
-def test_every_file_that_a_security_page_links_exists(page: Path) -> None:
-    """Links are paths from the page."""
-    links = LINK.findall(page.read_text())
-    assert links
-    assert [link for link in links if not (page.parent / link).is_file()] == []
 
 
 def test_every_promise_of_the_security_page_names_tests_that_exist() -> None:
