@@ -14,7 +14,6 @@ import uvicorn
 from tests.support import buses
 from tests.support.waiting import eventually
 
-from sixfold.bus.base import Bus
 from sixfold.capability import Catalog
 from sixfold.files import credentials
 from sixfold.gateway.app import create_app
@@ -48,8 +47,6 @@ class Served(NamedTuple):
     token: str
     http: httpx.AsyncClient
     """Shows the operator's credential; paths are relative to `url`."""
-    bus: Bus
-    process: Process
 
     async def ask(self, method: str, path: str, body: Any = None, *, status: int = 200) -> Any:
         answer = await self.http.request(method, self.url + path, json=body)
@@ -65,6 +62,17 @@ class Served(NamedTuple):
     async def register(self, subject: str, schema: Any) -> dict[str, Any]:
         found: dict[str, Any] = await self.ask("POST", f"/subjects/{subject}/versions", posted(schema))
         return found
+
+
+def record(*fields: dict[str, Any]) -> dict[str, Any]:
+    return {"type": "record", "name": "Order", "namespace": "shop", "fields": list(fields)}
+
+
+ID = {"name": "id", "type": "string"}
+V1 = record(ID)
+V2 = record(ID, {"name": "note", "type": "string", "default": ""})
+NEEDED = record(ID, {"name": "price", "type": "long"})
+"""It cannot read what the others wrote."""
 
 
 def posted(schema: Any, **more: Any) -> dict[str, Any]:
@@ -83,8 +91,8 @@ async def served(place: buses.Place) -> AsyncIterator[Served]:
             try:
                 async with (
                     running(create_app(process, [capability], url), listen, lifespan="on"),
-                    httpx.AsyncClient(headers=bearer, trust_env=False, timeout=30) as http,
+                    httpx.AsyncClient(headers=bearer, trust_env=False, verify=False, timeout=30) as http,
                 ):
-                    yield Served(f"{url}/registry", token, http, opened, process)
+                    yield Served(f"{url}/registry", token, http)
             finally:
                 await process.resources.close()

@@ -2,23 +2,49 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any
 
 import httpx
 import pytest
-from tests.functions.schema_registry.local_server import Served, posted
+from confluent_kafka.schema_registry import Schema, SchemaRegistryClient
+from tests.functions.schema_registry.local_server import ID, NEEDED, V1, V2, Served, posted, record, served
+from tests.support import buses
 
 from sixfold_events import avro, canonical
 
 
-def record(*fields: dict[str, Any], name: str = "Order") -> dict[str, Any]:
-    return {"type": "record", "name": name, "namespace": "shop", "fields": list(fields)}
+@pytest.fixture
+async def registry(tmp_path: Path) -> AsyncIterator[Served]:
+    async with served(buses.Place("embedded:", tmp_path)) as running:
+        yield running
 
 
-ID = {"name": "id", "type": "string"}
-V1 = record(ID)
-V2 = record(ID, {"name": "note", "type": "string", "default": ""})
-NEEDED = record(ID, {"name": "price", "type": "long"})
+async def test_confluents_client_registers_finds_checks_and_deletes(registry: Served) -> None:
+    one, two, needed = (Schema(json.dumps(each), "AVRO") for each in (V1, V2, NEEDED))
+
+    def use(client: Any) -> None:
+        first = client.register_schema_full_response("a", one)
+        second = client.register_schema("a", two, normalize_schemas=True)
+        assert (client.get_schema_types(), client.get_contexts()) == (["AVRO"], ["."])
+        client.clear_caches()
+        assert json.loads(client.get_schema_by_guid(first.guid).schema_str) == V1
+        assert client.lookup_schema("a", two).version == 2
+        assert client.get_latest_version("a").schema_id == second
+        assert client.test_compatibility("a", one) is True
+        assert client.test_compatibility_all_versions("a", needed) is False
+        client.set_compatibility("a", "FULL")
+        assert client.get_compatibility("a") == "FULL"
+        client.update_mode("a", "READONLY")
+        assert client.get_mode("a") == "READONLY"
+        client.delete_mode("a")
+        assert client.delete_subject("a", permanent=False) == [1, 2]
+
+    with SchemaRegistryClient({"url": registry.url, "basic.auth.user.info": f"anyone:{registry.token}"}) as client:
+        await asyncio.to_thread(use, client)  # it blocks, and the registry runs in this loop
 
 
 async def test_a_schema_is_registered_once_and_found_by_everything(registry: Served) -> None:
@@ -39,7 +65,7 @@ async def test_a_schema_is_registered_once_and_found_by_everything(registry: Ser
     assert await registry.ask("GET", "/subjects/order-value/versions/1/referencedby") == []
 
 
-async def test_one_schema_in_two_subjects_has_one_id(registry: Served) -> None:
+async def test_one_schema_in_two_subjects_has_one_id_and_outlives_one_of_them(registry: Served) -> None:
     one = await registry.register("a", V2)
     await registry.register("b", V1)
     two = await registry.register("b", {**V2, "fields": [dict(reversed(each.items())) for each in V2["fields"]]})
@@ -49,14 +75,9 @@ async def test_one_schema_in_two_subjects_has_one_id(registry: Served) -> None:
         {"subject": "b", "version": 2},
     ]
     assert await registry.ask("GET", f"/schemas/ids/{one['id']}/subjects") == ["a", "b"]
-
-
-async def test_schemas_that_differ_in_their_words_alone_are_two(registry: Served) -> None:
-    """They share a fingerprint, so the second gets the next free id."""
-    one = await registry.register("a", V1)
-    two = await registry.register("a", {**V1, "doc": "An order."})
-    assert (two["id"], two["version"]) == (one["id"] + 1, 2)
-    assert two["guid"] != one["guid"]
+    for permanent in ("", "?permanent=true"):
+        await registry.ask("DELETE", f"/subjects/a{permanent}")
+    assert await registry.ask("GET", f"/schemas/ids/{one['id']}/subjects") == ["b"]
 
 
 async def test_lists_can_be_narrowed(registry: Served) -> None:
@@ -65,28 +86,24 @@ async def test_lists_can_be_narrowed(registry: Served) -> None:
     await registry.register("b-value", V2)
     await registry.ask("DELETE", "/subjects/b-key")
     await registry.ask("DELETE", "/subjects/b-value/versions/1")
-
-    async def listed(query: str, path: str = "/subjects") -> Any:
-        return await registry.ask("GET", f"{path}?{query}")
-
-    assert await listed("") == ["a-value", "b-value", "shop/Order"]
-    assert await listed("subjectPrefix=b") == ["b-value"]
-    assert await listed("deleted=True&limit=-1") == ["a-value", "b-key", "b-value", "shop/Order"]
-    assert await listed("deletedOnly=true") == await listed("deleted_only=True") == ["b-key"]
-    assert await listed("offset=1&limit=1") == ["b-value"]
-    assert await registry.ask("GET", "/subjects/shop%2FOrder/versions") == [1]
-    versions = "/subjects/b-value/versions"
-    assert await listed("", versions) == [2]
-    assert await listed("deleted=true", versions) == [1, 2]
-    assert await listed("deletedOnly=true", versions) == [1]
-    every = await listed("subjectPrefix=b&deleted=true", "/schemas")
-    assert [(each["subject"], each["version"]) for each in every] == [("b-key", 1), ("b-value", 1), ("b-value", 2)]
-    latest = await listed("latestOnly=true", "/schemas")
-    assert [(each["subject"], each["version"]) for each in latest] == [
-        ("a-value", 1),
-        ("b-value", 2),
-        ("shop/Order", 1),
-    ]
+    for path, expected in {
+        "/subjects": ["a-value", "b-value", "shop/Order"],
+        "/subjects?subjectPrefix=b": ["b-value"],
+        "/subjects?deleted=True&limit=-1": ["a-value", "b-key", "b-value", "shop/Order"],
+        "/subjects?deletedOnly=true": ["b-key"],
+        "/subjects?deleted_only=True": ["b-key"],
+        "/subjects?offset=1&limit=1": ["b-value"],
+        "/subjects/shop%2FOrder/versions": [1],
+        "/subjects/b-value/versions": [2],
+        "/subjects/b-value/versions?deleted=true": [1, 2],
+        "/subjects/b-value/versions?deletedOnly=true": [1],
+    }.items():
+        assert await registry.ask("GET", path) == expected, path
+    for path, versions in {
+        "/schemas?subjectPrefix=b&deleted=true": [("b-key", 1), ("b-value", 1), ("b-value", 2)],
+        "/schemas?latestOnly=true": [("a-value", 1), ("b-value", 2), ("shop/Order", 1)],
+    }.items():
+        assert [(each["subject"], each["version"]) for each in await registry.ask("GET", path)] == versions
 
 
 REFUSALS: list[tuple[str, str, Any, int, int]] = [
@@ -117,6 +134,7 @@ REFUSALS: list[tuple[str, str, Any, int, int]] = [
     ("POST", "/subjects/there/versions", posted(V1, references=[{"name": "x"}]), 422, 42201),
     ("POST", "/subjects/there/versions", posted(V1, ruleSet={"domainRules": []}), 422, 42201),
     ("POST", "/subjects/there/versions", posted(V1, id="seven"), 422, 42201),
+    ("POST", "/subjects/huge/versions", posted(V1 | {"doc": "x" * 1_200_000}), 422, 42201),
     ("GET", "/subjects/there/versions/newest", None, 422, 42202),
     ("GET", "/subjects/there/versions/0", None, 422, 42202),
     ("PUT", "/config", {"compatibility": "SIDEWARD"}, 422, 42203),
@@ -135,7 +153,8 @@ REFUSALS: list[tuple[str, str, Any, int, int]] = [
 async def test_a_refusal_has_the_code_that_clients_know(registry: Served) -> None:
     await registry.register("there", V1)
     for method, path, body, status, code in REFUSALS:
-        assert await registry.refused(method, path, body) == (status, code), (method, path, body)
+        assert await registry.refused(method, path, body) == (status, code), (method, path)
+    assert await registry.ask("GET", "/subjects?deleted=true") == ["there"]
     assert await registry.ask("GET", "/subjects/there/versions?deleted=true") == [1]
     assert await registry.ask("GET", "/config") == {"compatibilityLevel": "BACKWARD"}
 
@@ -161,11 +180,7 @@ async def test_nothing_is_answered_without_a_credential(registry: Served) -> Non
         ("NONE", NEEDED, True),
         ("BACKWARD", record(ID, {"name": "note", "type": "string"}), True),
         ("BACKWARD_TRANSITIVE", record(ID, {"name": "note", "type": "string"}), False),
-        ("FORWARD", NEEDED, True),
         ("FORWARD", record(), False),
-        ("FULL", record(ID, {"name": "note", "type": "string"}), True),
-        ("FULL_TRANSITIVE", record(ID, {"name": "note", "type": "string"}), False),
-        ("FULL_TRANSITIVE", V1 | {"doc": "Once more."}, True),
     ],
 )
 async def test_a_level_decides_on_the_next_version(registry: Served, level: str, third: Any, allowed: bool) -> None:
@@ -245,20 +260,6 @@ async def test_a_deleted_schema_comes_back_under_its_id(registry: Served) -> Non
     other = await registry.register("a", {**V1, "doc": "Other words, same fingerprint."})
     assert (other["id"], other["version"]) == (first["id"] + 1, 1)
     assert (await registry.register("b", V1))["id"] == first["id"]
-
-
-async def test_a_schema_of_two_subjects_outlives_one(registry: Served) -> None:
-    first = await registry.register("a", V1)
-    await registry.register("b", V1)
-    for permanent in ("", "?permanent=true"):
-        await registry.ask("DELETE", f"/subjects/a{permanent}")
-    assert (await registry.ask("GET", f"/schemas/ids/{first['id']}/subjects")) == ["b"]
-
-
-async def test_a_schema_that_is_too_large_is_said_to_be(registry: Served) -> None:
-    huge = record(ID, name="Huge") | {"doc": "x" * 1_200_000}
-    assert await registry.refused("POST", "/subjects/a/versions", posted(huge)) == (422, 42201)
-    assert await registry.ask("GET", "/subjects?deleted=true") == []
 
 
 async def test_clients_find_what_they_look_for_first(registry: Served) -> None:

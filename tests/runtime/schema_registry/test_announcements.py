@@ -12,17 +12,18 @@ from typing import Any
 
 import pytest
 from structlog.testing import capture_logs
+from tests.support import records
 from tests.support.naming import Names
 from tests.support.waiting import deliver, eventually
 
 from sixfold import App, Batch, BatchContext, Context, Event, Publisher, Retry, function, topics
 from sixfold import clock as clocks
-from sixfold.bus import open_bus, reader
-from sixfold.bus.base import Bus, NewRecord, TopicPartition
+from sixfold.bus import open_bus
+from sixfold.bus.base import Bus, NewRecord
 from sixfold.devtools import invoke
 from sixfold.function import AnyFunction
 from sixfold.process import Process
-from sixfold.schema_registry import announcements
+from sixfold.schema_registry import announcements, resolver
 from sixfold.testing import Harness
 from sixfold.worker import runner
 from sixfold_events import avro, canonical, cloudevents
@@ -68,7 +69,10 @@ BATCHES = [{**each, "batch": Batch(size=10, window_s=0)} for each in ONE_BY_ONE]
 
 
 @pytest.mark.parametrize("options", [*ONE_BY_ONE, *BATCHES], ids=str)
-async def test_a_record_with_an_unknown_schema_waits_and_delays_no_other(options: dict[str, Any]) -> None:
+async def test_a_record_with_an_unknown_schema_waits_and_delays_no_other(
+    options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(resolver, "AGAIN_S", 0.05)
     handled: list[tuple[str, int]] = []
 
     async def take(cars: Any, ctx: Context | BatchContext) -> None:
@@ -111,15 +115,8 @@ async def test_a_schema_that_is_not_announced_within_an_hour_parks_its_records(o
 
 
 async def announced(bus: Bus) -> set[str]:
-    partition, registry = TopicPartition(topics.SCHEMAS.name, 0), TypeRegistry([SchemaAnnounced])
-    found = set()
-    async with bus.assign([partition]) as consumer:
-        async for records in reader.read_to_end(consumer, await reader.end_offsets(bus, [partition])):
-            for each in records:
-                event = registry.decode(each.value, each.headers)
-                assert isinstance(event, SchemaAnnounced)
-                found.add(event.event_type)
-    return found
+    values = await records.contents(bus, topics.SCHEMAS.name)
+    return {avro.codec(SchemaAnnounced).decode(value or b"").event_type for value in values}
 
 
 @function(on=Car, emits=Washed, replies=Price, name="wash")
@@ -199,12 +196,11 @@ print(TypeRegistry([Car]).decode_as(Car, written))
 
 
 @pytest.mark.parametrize(
-    ("module", "folder"), [("cars", "schemas"), ("shop.cars", "shop/schemas"), ("shop.cars", "schemas"), ("shop", ".")]
+    ("file", "folder"),
+    [("cars", "schemas"), ("shop/cars", "shop/schemas"), ("shop/cars", "schemas"), ("shop/__init__", "shop/schemas")],
 )
-def test_frozen_schemas_next_to_the_code_are_found(module: str, folder: str, tmp_path: Path) -> None:
-    path = tmp_path / f"{module.replace('.', '/')}.py"
-    if module == "shop":
-        path, folder = tmp_path / "shop" / "__init__.py", "shop/schemas"
+def test_frozen_schemas_next_to_the_code_are_found(file: str, folder: str, tmp_path: Path) -> None:
+    path, module = tmp_path / f"{file}.py", file.removesuffix("/__init__").replace("/", ".")
     path.parent.mkdir(exist_ok=True)
     path.write_text(
         "from sixfold_events import Event\n\n"

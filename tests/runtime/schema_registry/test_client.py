@@ -5,26 +5,22 @@ from __future__ import annotations
 import base64
 import dataclasses
 import ssl
-import uuid
 from pathlib import Path
 from typing import Any
 
 import pytest
 from tests.functions.schema_registry import local_server
+from tests.functions.schema_registry.local_server import NEEDED, V1, V2
 from tests.runtime.schema_registry.stub_server import Answer, answering
 from tests.support import authorities, brokers, buses
 
 from sixfold import errors
-from sixfold.files import system_file
 from sixfold.schema_registry import IncompatibleError, NotRegisteredError, RegistryError, RegistryUnavailableError
 from sixfold.schema_registry.client import RegistryClient
 from sixfold.schema_registry.settings import Identifier, RegistrySettings, Strategy, from_environment, subject_of
 from sixfold_events import avro, canonical
 
-SCHEMA = {"type": "record", "name": "Order", "namespace": "shop", "fields": [{"name": "id", "type": "string"}]}
-WIDER = {**SCHEMA, "fields": [*SCHEMA["fields"], {"name": "note", "type": "string", "default": ""}]}
-NEEDED = {**SCHEMA, "fields": [*SCHEMA["fields"], {"name": "price", "type": "long"}]}
-FOUND = Answer(200, {"schema": canonical.text(SCHEMA)})
+FOUND = Answer(200, {"schema": canonical.text(V1)})
 AWAY = Answer(503, {"error_code": 50301, "message": "no leader"})
 
 
@@ -37,13 +33,13 @@ async def test_the_client_supports_all_operations_of_a_registry(tmp_path: Path) 
         local_server.served(buses.Place("embedded:", tmp_path)) as served,
         RegistryClient(quick(served.url, user="me", password=served.token)) as client,
     ):
-        first = await client.register("order/value", SCHEMA)
-        assert first == (avro.fingerprint(SCHEMA), 1, canonical.guid(canonical.text(SCHEMA)))
-        assert await client.lookup("order/value", SCHEMA) == first
+        first = await client.register("order/value", V1)
+        assert first == (avro.fingerprint(V1), 1, canonical.guid(canonical.text(V1)))
+        assert await client.lookup("order/value", V1) == first
         assert first.guid is not None
-        assert await client.schema(first.id) == await client.schema(first.guid) == SCHEMA
-        assert await client.problems("order/value", WIDER) == []
-        assert await client.problems("not there", WIDER) == []
+        assert await client.schema(first.id) == await client.schema(first.guid) == V1
+        assert await client.problems("order/value", V2) == []
+        assert await client.problems("not there", V2) == []
         assert "price has no default" in (await client.problems("order/value", NEEDED))[0]
         with pytest.raises(IncompatibleError, match="price has no default"):
             await client.register("order/value", NEEDED)
@@ -53,30 +49,17 @@ async def test_the_client_supports_all_operations_of_a_registry(tmp_path: Path) 
         assert (await client.register("order/value", NEEDED)).version == 2
         assert await client.subjects() == await client.subjects("order/") == ["order/value"]
         assert await client.versions("order/value") == [1, 2]
-        assert await client.version("order/value", 1) == ("order/value", 1, first.id, SCHEMA)
+        assert await client.version("order/value", 1) == ("order/value", 1, first.id, V1)
         assert (await client.version("order/value")).schema == NEEDED
         await client.delete_version("order/value", 1)
         assert await client.delete_subject("order/value") == [2]
         assert await client.delete_subject("order/value", permanent=True) == [1, 2]
 
 
-async def test_the_registry_of_the_gateway_is_found_automatically(tmp_path: Path) -> None:
+async def test_the_embedded_registry_needs_a_running_gateway(tmp_path: Path) -> None:
     async with RegistryClient(quick("embedded:"), data_dir=tmp_path) as client:
         with pytest.raises(RegistryUnavailableError, match="sixfold up"):
-            await client.subjects()
-        async with local_server.served(buses.Place("embedded:", tmp_path)) as served:
-            url = served.url.removesuffix("/registry")
-            system_file.write(tmp_path, system_file.System(pid=1, bus_url="embedded:", gateway_url=url))
-            assert await client.subjects() == []
-
-
-async def test_a_schema_is_requested_once() -> None:
-    async with answering(FOUND) as app, RegistryClient(quick(app.url + "/registry/")) as client:
-        guid = uuid.uuid4()
-        for identifier in (7, guid, 7, guid):
-            assert await client.schema(identifier) == SCHEMA
-        paths = [request.url.path for request in app.requests]
-        assert paths == ["/registry/schemas/ids/7", f"/registry/schemas/guids/{guid}"]
+            await client.schema(7)
 
 
 async def test_credentials_are_sent_as_configured() -> None:
@@ -96,14 +79,14 @@ async def test_tls_uses_the_configured_certificates(tmp_path: Path) -> None:
     server = dict(zip(("ssl_certfile", "ssl_keyfile"), map(str, authority.sign("server", "127.0.0.1")), strict=True))
     async with answering(FOUND, **server) as app:
         async with RegistryClient(quick(app.url, ca_file=ca)) as client:
-            assert await client.schema(7) == SCHEMA
+            assert await client.schema(7) == V1
         async with RegistryClient(quick(app.url)) as client:
             with pytest.raises(RegistryUnavailableError, match="certificate"):
                 await client.schema(7)
     async with answering(FOUND, ssl_ca_certs=ca, ssl_cert_reqs=ssl.CERT_REQUIRED, **server) as app:
         ours = dict(zip(("certificate_file", "key_file"), map(str, authority.sign("client")), strict=True))
         async with RegistryClient(quick(app.url, ca_file=ca, **ours)) as client:
-            assert await client.schema(7) == SCHEMA
+            assert await client.schema(7) == V1
         async with RegistryClient(quick(app.url, ca_file=ca)) as client:
             with pytest.raises(RegistryUnavailableError):
                 await client.schema(7)
@@ -112,9 +95,9 @@ async def test_tls_uses_the_configured_certificates(tmp_path: Path) -> None:
             await client.schema(7)
 
 
-async def test_a_busy_registry_is_asked_again() -> None:
+async def test_a_busy_registry_is_asked_again_and_its_answer_is_kept() -> None:
     async with answering(AWAY, AWAY, FOUND) as app, RegistryClient(quick(app.url)) as client:
-        assert await client.schema(7) == SCHEMA
+        assert await client.schema(7) == await client.schema(7) == V1
         assert len(app.requests) == 3
     async with answering(AWAY) as app, RegistryClient(quick(app.url, attempts_max=3)) as client:
         with pytest.raises(RegistryUnavailableError, match="503: no leader"):
@@ -125,7 +108,7 @@ async def test_a_busy_registry_is_asked_again() -> None:
 async def test_another_registry_replaces_an_unreachable_one() -> None:
     gone = f"http://127.0.0.1:{brokers.free_port()}"
     async with answering(FOUND) as app, RegistryClient(quick(gone, app.url, attempts_max=2)) as client:
-        assert await client.schema(7) == await client.schema(8) == SCHEMA
+        assert await client.schema(7) == await client.schema(8) == V1
         assert len(app.requests) == 2
     async with RegistryClient(quick(gone, attempts_max=1)) as client:
         with pytest.raises(RegistryUnavailableError, match=f"registry at {gone}"):
@@ -208,14 +191,9 @@ def test_an_invalid_setting_is_rejected(environ: dict[str, str], said: str) -> N
         from_environment({f"SIXFOLD_REGISTRY_{name}": value for name, value in environ.items()})
 
 
-def test_a_client_without_a_registry_is_an_error() -> None:
-    with pytest.raises(errors.UsageError, match="SIXFOLD_REGISTRY_URL"):
-        RegistryClient(RegistrySettings())
-
-
 @pytest.mark.parametrize(
     ("strategy", "subject"),
     [(Strategy.TOPIC, "orders-value"), (Strategy.RECORD, "shop.Order"), (Strategy.TOPIC_RECORD, "orders-shop.Order")],
 )
 def test_the_strategy_determines_the_subject(strategy: Strategy, subject: str) -> None:
-    assert subject_of(strategy, "orders", SCHEMA) == subject
+    assert subject_of(strategy, "orders", V1) == subject

@@ -10,14 +10,19 @@ import io
 import json
 import types
 import uuid
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
 import fastavro
 import msgspec
 import pytest
-from confluent_kafka.schema_registry import dual_schema_id_deserializer
+from confluent_kafka.schema_registry import (
+    SchemaRegistryClient,
+    dual_schema_id_deserializer,
+    header_schema_id_serializer,
+)
+from confluent_kafka.schema_registry.avro import AvroDeserializer, AvroSerializer
 from confluent_kafka.schema_registry.json_schema import JSONDeserializer
 from confluent_kafka.schema_registry.protobuf import ProtobufDeserializer
 from confluent_kafka.serialization import MessageField, SerializationContext
@@ -29,10 +34,10 @@ from tests.support.waiting import deliver
 
 from sixfold import Batch, BatchContext, Context, Event, Retry, function
 from sixfold import clock as clocks
-from sixfold.bus import NewRecord
+from sixfold.bus import NewRecord, Record
 from sixfold.function import AnyFunction
 from sixfold.process import Process
-from sixfold.schema_registry import IncompatibleError, NotRegisteredError, RegistryError
+from sixfold.schema_registry import IncompatibleError, NotRegisteredError, RegistryError, resolver
 from sixfold.schema_registry.resolver import SchemaResolver, open_schemas
 from sixfold.testing import Harness
 from sixfold_events import avro, canonical
@@ -74,12 +79,12 @@ FOREIGN: dict[str, Any] = {
     "name": "Placed",
     "fields": [{"name": "order_id", "type": "string"}, {"name": "colour", "type": "string"}],
 }
-BODY = b"\x06o-1\x06red"
 
 
-def foreign(frame: avro.SchemaIdPrefix) -> NewRecord:
-    headers = [("ce_type", b"registry.placed"), ("ce_id", b"1"), *frame.headers]
-    return NewRecord("registry.placed", frame.prefix + BODY, headers=headers)
+RECORD = NewRecord(
+    "registry.placed", avro.by_id(7).prefix + b"\x06o-1\x06red", headers=[("ce_type", b"registry.placed")]
+)
+"""Written with `FOREIGN`."""
 
 
 @pytest.fixture
@@ -90,20 +95,28 @@ async def registry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIter
         yield served
 
 
+@pytest.fixture
+def confluent(registry: local_server.Served) -> Iterator[Any]:
+    """Confluent's client of that registry."""
+    with SchemaRegistryClient({"url": registry.url, "basic.auth.user.info": f"anyone:{registry.token}"}) as client:
+        yield client
+
+
 def harness(function: AnyFunction) -> Harness:
     """A harness with the system clock, because a registry does not wait for a manual one."""
     return Harness(function, clock=clocks.SystemClock())
 
 
 @pytest.mark.parametrize("function", [one, many, some], ids=lambda each: str(each.name))
-async def test_a_record_waits_for_its_schema_from_the_registry(
-    registry: local_server.Served, function: AnyFunction
-) -> None:
-    known = await registry.register("foreign", FOREIGN)
+async def test_a_function_reads_what_confluents_serializer_writes(confluent: Any, function: AnyFunction) -> None:
+    """The schema is named by a prefix, or by a header."""
     async with harness(function) as running:
-        for frame in (avro.by_id(known["id"]), avro.by_guid(uuid.UUID(known["guid"]))):
-            await running.publish_records(foreign(frame))
-        await running.until_idle()
+        for settings in ({}, {"schema.id.serializer": header_schema_id_serializer}):
+            headers: list[Any] = [("ce_type", b"registry.placed")]
+            context = SerializationContext("registry.placed", MessageField.VALUE, headers)
+            write = AvroSerializer(confluent, json.dumps(FOREIGN), conf=settings)
+            value = await asyncio.to_thread(write, {"order_id": "o-1", "colour": "red"}, context)
+            await deliver(running, NewRecord("registry.placed", value, headers=headers))
         assert await running.emitted(Accepted) == [Accepted(order_id="o-1")] * 2
         assert await running.dead_letters(function) == []
         assert running.worker(function).counters.failures == 0
@@ -114,7 +127,7 @@ async def test_an_unusable_schema_parks_its_records(monkeypatch: pytest.MonkeyPa
     async with answering(Answer(200, {"schema": "message A {}", "schemaType": "PROTOBUF"})) as app:
         monkeypatch.setenv("SIXFOLD_REGISTRY_URL", app.url)
         async with harness(function) as running:
-            await deliver(running, foreign(avro.by_id(7)))
+            await deliver(running, RECORD)
             [letter] = await running.dead_letters(function)
             assert "has type PROTOBUF" in letter.error_message
 
@@ -124,25 +137,37 @@ REFUSED = Answer(401, {"error_code": 401, "message": "expired"})
 UNKNOWN = Answer(404, {"error_code": 40403, "message": "Schema 7 not found"})
 
 
-@pytest.mark.parametrize("function", [one, many], ids=lambda each: str(each.name))
-@pytest.mark.parametrize("answers", [[BUSY] * 8 + [REFUSED], [UNKNOWN] * 2], ids=["away", "registered late"])
+@pytest.mark.parametrize(
+    ("function", "answers"), [(one, [BUSY] * 8 + [REFUSED]), (many, [UNKNOWN] * 2)], ids=["away", "registered late"]
+)
 async def test_records_wait_while_a_registry_cannot_give_their_schema(
     monkeypatch: pytest.MonkeyPatch, function: AnyFunction, answers: list[Answer]
 ) -> None:
     """One request is made for all records of a schema."""
+    monkeypatch.setattr(resolver, "AGAIN_S", 0.05)
     async with answering(*answers, Answer(200, {"schema": json.dumps(FOREIGN)})) as app:
         monkeypatch.setenv("SIXFOLD_REGISTRY_URL", app.url)
         async with harness(function) as running:
-            await deliver(running, *[foreign(avro.by_id(7))] * 20)
+            await deliver(running, *[RECORD] * 20)
             assert await running.emitted(Accepted) == [Accepted(order_id="o-1")] * 20
             assert len(app.requests) == len(answers) + 1
             assert await running.dead_letters(function) == []
             assert running.worker(function).counters.failures == 0
 
 
+async def written(event: Any) -> Record:
+    """The record of `event` that a function emits, after it has registered the type."""
+    async with harness(answering_with(event, "registry-writer")) as running:
+        await (await running.process.resources.get(open_schemas)).register([event])
+        await deliver(running, Placed(order_id="order-1"))  # Confluent's deserializer needs at least 6 bytes
+        assert await running.emitted(event) == [event(order_id="order-1")]
+        [record] = await running.records(event.__event__.topic)
+        return record
+
+
 @pytest.mark.parametrize("identifier", ["prefix", "header"])
-async def test_emitted_events_use_the_id_of_the_registry(
-    registry: local_server.Served, monkeypatch: pytest.MonkeyPatch, identifier: str
+async def test_emitted_events_have_the_id_of_the_registry_and_confluents_deserializer_reads_them(
+    registry: local_server.Served, confluent: Any, monkeypatch: pytest.MonkeyPatch, identifier: str
 ) -> None:
     monkeypatch.setenv("SIXFOLD_REGISTRY_IDENTIFIER", identifier)
     await registry.ask("PUT", "/mode", {"mode": "IMPORT"})
@@ -150,14 +175,11 @@ async def test_emitted_events_use_the_id_of_the_registry(
     taken = {"schema": text, "id": 7, "version": 1}
     await registry.ask("POST", "/subjects/registry.accepted-registry.Accepted/versions", taken)
     await registry.ask("PUT", "/mode", {"mode": "READWRITE"})
-    async with harness(one) as running:
-        await (await running.process.resources.get(open_schemas)).register(one.emits)
-        await deliver(running, Placed(order_id="o-1"))
-        [record] = await running.records("registry.accepted")
-        assert record.value is not None
-        found = avro.read(record.value, record.headers)
-        assert found == ((7, 5) if identifier == "prefix" else (canonical.guid(text), 0))
-        assert await running.emitted(Accepted) == [Accepted(order_id="o-1")]
+    record = await written(Accepted)
+    found = avro.read(record.value or b"", record.headers)
+    assert found == ((7, 5) if identifier == "prefix" else (canonical.guid(text), 0))
+    context = SerializationContext(record.topic, MessageField.VALUE, list(record.headers))
+    assert await asyncio.to_thread(AvroDeserializer(confluent), record.value, context) == {"order_id": "order-1"}
 
 
 @contextlib.asynccontextmanager
@@ -206,14 +228,9 @@ async def test_a_starting_process_waits_for_its_registry(tmp_path: Path, monkeyp
         assert process.registry.frame_of(Accepted) is None
 
 
-async def test_guids_need_no_registry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_guids_need_no_registry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SIXFOLD_REGISTRY_IDENTIFIER", "header")
-    async with harness(one) as running:
-        await (await running.process.resources.get(open_schemas)).register(one.emits)
-        await deliver(running, Placed(order_id="o-1"))
-        [record] = await running.records("registry.accepted")
-        assert avro.HEADER in dict(record.headers)
-        assert await running.emitted(Accepted) == [Accepted(order_id="o-1")]
+    assert avro.HEADER in dict((await written(Accepted)).headers)
 
 
 class Cancelled(Event, topic="shop", format=orders_pb2.OrderPlaced):
@@ -236,19 +253,15 @@ async def test_protobuf_and_json_are_written_with_the_id_of_their_newest_schema(
     monkeypatch.setenv("SIXFOLD_REGISTRY_IDENTIFIER", identifier)
     async with answering(Answer(200, version)) as app:
         monkeypatch.setenv("SIXFOLD_REGISTRY_URL", app.url)
-        async with harness(answering_with(event, "registry-shop")) as running:
-            await (await running.process.resources.get(open_schemas)).register([event])
-            await deliver(running, Placed(order_id="o-1"))
-            [record] = await running.records("shop")
-            assert await running.emitted(event) == [event(order_id="o-1")]
+        record = await written(event)
         assert app.requests[0].url.path == "/subjects/shop-value/versions/latest"
     context = SerializationContext("shop", MessageField.VALUE, headers=list(record.headers))
     settings = {"schema.id.deserializer": dual_schema_id_deserializer}
     if kind == "JSON":
         schema = json.dumps({"type": "object", "required": ["order_id"]})
-        assert JSONDeserializer(schema, conf=settings)(record.value, context) == {"order_id": "o-1"}
+        assert JSONDeserializer(schema, conf=settings)(record.value, context) == {"order_id": "order-1"}
     else:
-        assert ProtobufDeserializer(orders_pb2.OrderPlaced, settings)(record.value, context).order_id == "o-1"
+        assert ProtobufDeserializer(orders_pb2.OrderPlaced, settings)(record.value, context).order_id == "order-1"
     schema_id = avro.read(record.value or b"", record.headers).identifier
     assert schema_id == (7 if identifier == "prefix" else guid)
 
