@@ -5,6 +5,7 @@ from __future__ import annotations
 import collections
 import gc
 import os
+import shutil
 import signal
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -96,7 +97,15 @@ def kafka_bootstrap(kafka_found: str | brokers.NoBrokerError) -> str:
     return str(kafka_found)
 
 
-@pytest.fixture
+@pytest.fixture(scope="session")
+def java() -> None:
+    """What starts Kafka from its jars, for tests that kill brokers."""
+    absent = [tool for tool in ("java", "mvn") if shutil.which(tool) is None]
+    if absent:
+        missing(f"{' and '.join(absent)} is missing, so no broker of its own can be started for this test")
+
+
+@pytest.fixture(scope="session")
 def container_engine() -> None:
     """A container engine that has the Kafka image."""
     try:

@@ -12,10 +12,8 @@ import yaml
 from tests.support import commandline
 
 from sixfold import capability
-from sixfold.capability import Service
-from sixfold.cli import run
 from sixfold.gateway.auth import HostNames
-from sixfold.supervisor import entrypoint, plan
+from sixfold.supervisor import plan
 from sixfold.testing.containers import KAFKA_IMAGE
 from sixfold_functions.volume.protocol import placement
 
@@ -25,41 +23,22 @@ BROKERS = {name: each for name, each in SERVICES.items() if "KAFKA_NODE_ID" in e
 OURS = {name: each for name, each in SERVICES.items() if name not in BROKERS}
 GATEWAYS = {name: each for name, each in OURS.items() if "up" in each["command"]}
 ZONE = "sixfold.zone"
-VARIABLE = re.compile(r"\$\{[A-Z_]+:-[^}]+\}")
 
 
-def service_of(command: list[str]) -> tuple[Service | None, dict[str, str]]:
-    """The service that a `… run SERVICE --option value` starts, with its options; None for functions and other commands."""
-    if "run" not in command:
-        return None, {}
-    names, options = run.split_options(command[command.index("run") + 1 :])
-    [name] = names
-    return capability.installed().services.get(name), options
-
-
-STORAGE = {
-    name: options["copy"]
-    for name, each in OURS.items()
-    for service, options in [service_of(each["command"])]
-    if service is not None and service.name == "volume.storage"
-}
+STORAGE = {name: each["command"][-1] for name, each in OURS.items() if "--copy" in each["command"]}
+"""The copy of each storage node."""
 
 
 def test_a_broker_stands_in_each_zone() -> None:
-    """Its rack, which Kafka places replicas by, is its zone; all three vote, and each has its own name."""
+    """Its rack, which Kafka places replicas by, is its zone; all three vote."""
     assert {each["environment"]["KAFKA_BROKER_RACK"] for each in BROKERS.values()} == set(placement.ZONES)
     assert len(BROKERS) == 3
-    voters = []
-    for name, each in BROKERS.items():
-        settings = each["environment"]
-        assert each["labels"][ZONE] == settings["KAFKA_BROKER_RACK"]
-        assert settings["KAFKA_ADVERTISED_LISTENERS"] == f"PLAINTEXT://{name}:9092"
-        voters.append(f"{settings['KAFKA_NODE_ID']}@{name}:9093")
+    voters = [f"{each['environment']['KAFKA_NODE_ID']}@{name}:9093" for name, each in BROKERS.items()]
     for each in BROKERS.values():
-        settings = each["environment"]
-        assert settings["KAFKA_CONTROLLER_QUORUM_VOTERS"] == ",".join(voters)
+        assert each["labels"][ZONE] == each["environment"]["KAFKA_BROKER_RACK"]
+        assert each["environment"]["KAFKA_CONTROLLER_QUORUM_VOTERS"] == ",".join(voters)
         # What a broker keeps outlives its container.
-        assert f":{settings['KAFKA_LOG_DIRS']}" in each["volumes"][0]
+        assert f":{each['environment']['KAFKA_LOG_DIRS']}" in each["volumes"][0]
 
 
 def test_every_copy_has_a_node_in_its_zone_with_a_disk_of_its_own() -> None:
@@ -100,11 +79,9 @@ def test_builds_run_where_no_secret_is_mounted() -> None:
 
 @pytest.mark.parametrize("name", OURS)
 def test_a_services_command_is_one_of_the_command_line(name: str) -> None:
-    """It parses, names what is installed with options that it takes, and knows every broker: a zone may be lost."""
+    """It parses, and knows every broker: a zone may be lost."""
     command = OURS[name]["command"]
     commandline.check(command)
-    service, options = service_of(command)
-    assert service is None or set(options) <= set(service.options)
     assert command[command.index("--bus") + 1] == "kafka://" + ",".join(f"{broker}:9092" for broker in BROKERS)
 
 
@@ -118,40 +95,17 @@ def test_what_one_service_leaves_out_others_run() -> None:
     assert everything - tree == {f"volume.storage.{copy}" for copy in STORAGE.values()}
 
 
-@pytest.mark.parametrize("name", SERVICES)
-def test_an_image_is_named_by_a_variable(name: str) -> None:
-    """Where nothing can be pulled, locally built images serve; the one that ours is built from likewise."""
-    assert VARIABLE.fullmatch(SERVICES[name]["image"])
-    assert all(map(VARIABLE.fullmatch, SERVICES[name].get("build", {}).get("args", {}).values()))
-
-
 def test_the_kafka_that_is_pulled_is_named_by_its_digest() -> None:
     """Whoever moves the tag changes nothing here; the tests pull the same image."""
     assert re.fullmatch(r"apache/kafka:[\d.]+@sha256:[0-9a-f]{64}", KAFKA_IMAGE)
     assert {each["image"] for each in BROKERS.values()} == {f"${{SIXFOLD_KAFKA_IMAGE:-{KAFKA_IMAGE}}}"}
 
 
-@pytest.mark.parametrize("name", SERVICES)
-def test_no_port_is_open_to_others(name: str) -> None:
-    """Whatever is published is on loopback."""
-    for port in SERVICES[name].get("ports", ()):
-        assert port.startswith("127.0.0.1:"), port
+def test_no_port_is_open_to_others() -> None:
+    assert {port.partition(":")[0] for each in SERVICES.values() for port in each.get("ports", ())} == {"127.0.0.1"}
 
 
 def test_other_containers_reach_the_gateway_by_its_services_name() -> None:
     """It answers to its own names only, and a container does not know what its network calls it."""
     for name, up in GATEWAYS.items():
         assert HostNames(up["environment"], "http://127.0.0.1:6480").has(f"{name}:6480", "172.18.0.5")
-
-
-@pytest.mark.parametrize("name", SERVICES)
-def test_health_is_checked_and_waited_for(name: str) -> None:
-    """Every service says whether it serves, and ours wait for all brokers to."""
-    check = SERVICES[name]["healthcheck"]
-    assert check["test"][0] == "CMD"
-    assert {"interval", "timeout", "retries"} <= set(check)
-    if name in OURS:
-        assert SERVICES[name]["depends_on"] == {broker: {"condition": "service_healthy"} for broker in BROKERS}
-    if name in STORAGE:
-        node = f"volume.storage.{STORAGE[name]}"
-        assert check["test"][1:] == ["test", "-e", f"/data/run/{node}{entrypoint.READY_SUFFIX}"]

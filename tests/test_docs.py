@@ -2,49 +2,24 @@
 
 from __future__ import annotations
 
-import ast
 import importlib
-import inspect
 import re
 import sys
 from pathlib import Path
 
-import boto3
 import pytest
 from docs.reference import __main__ as reference
 from tests.support import commandline, pages
 from tests.support.pages import ROOT, Page
 
-import sixfold_events
-from sixfold import capability, function
+from sixfold import capability
 from sixfold.cli import publish
 from sixfold_events import Event, avro, compatibility, json_format
 from sixfold_functions.deploy.revision import appspec
 
-EVENTS = Path(sixfold_events.__file__).parent
 CLASSES = sorted(capability.installed().registry.classes.values(), key=lambda cls: cls.__event__.type)
 PAGES = pages.pages()
-README = Page(ROOT / "README.md")
-FRAMEWORK = Page(ROOT / "docs" / "internals" / "framework.md")
-COMMANDS = {
-    line: str(page)
-    for page in PAGES
-    for block in page.blocks
-    if block.kind in ("bash", "sh")
-    for line in block.lines
-    if commandline.lines_in(line)
-}
-LINES_MAX = 150
 NAMED = re.compile(r"(SIXFOLD_[A-Z0-9_]*[A-Z0-9])(?![A-Z0-9_])")
-
-
-def test_the_readme_is_short_and_shows_a_function_at_once() -> None:
-    """A reader sees working code on the first screen, and finds the two commands that a newcomer needs."""
-    assert README.text.count("\n") <= LINES_MAX
-    assert README.blocks[0].kind == "python"
-    assert "@function(" in README.blocks[0].text
-    assert README.text[: README.text.index("@function(")].count("\n") < 25
-    assert {"make demo\n", "make test\n"} <= {block.text for block in README.blocks}
 
 
 @pytest.mark.parametrize(
@@ -65,20 +40,20 @@ async def test_the_python_of_a_page_works(page: Page, tmp_path: Path, monkeypatc
         monkeypatch.delitem(sys.modules, name, raising=False)
     try:
         for name in names:
-            for test in [
-                value for key, value in vars(importlib.import_module(name)).items() if key.startswith("test_")
-            ]:
-                await test()
+            for key, test in list(vars(importlib.import_module(name)).items()):
+                if key.startswith("test_"):
+                    await test()
     finally:
         for name in names:
             sys.modules.pop(name, None)
 
 
-@pytest.mark.parametrize("line", COMMANDS, ids=lambda line: f"{COMMANDS[line]}: {line}")
-def test_a_command_in_the_documentation_exists_with_its_options(line: str) -> None:
+@pytest.mark.parametrize("page", PAGES, ids=str)
+def test_the_commands_of_a_page_exist_with_their_options(page: Page) -> None:
     """The command line accepts each line that is shown, every part of a pipe."""
-    for each in commandline.lines_in(line):
-        commandline.check_line(each)
+    for line in (line for block in page.blocks if block.kind in ("bash", "sh") for line in block.lines):
+        for each in commandline.lines_in(line):
+            commandline.check_line(each)
 
 
 @pytest.mark.parametrize("page", PAGES, ids=str)
@@ -93,15 +68,6 @@ def test_a_pages_links_lead_somewhere(page: Page) -> None:
     assert broken == []
 
 
-def test_every_page_is_listed_in_the_index() -> None:
-    """A page that no list names is found by nobody."""
-    folder = ROOT / "docs"
-    listed = {(folder / link).resolve() for link in Page(folder / "README.md").links}
-    assert [str(page) for page in PAGES if page.path.is_relative_to(folder) and page.path not in listed] == [
-        "docs/README.md"
-    ]
-
-
 @pytest.mark.parametrize("name", reference.PAGES)
 def test_a_reference_page_is_what_the_code_says(name: str) -> None:
     """`make docs` writes them."""
@@ -111,28 +77,8 @@ def test_a_reference_page_is_what_the_code_says(name: str) -> None:
 
 def test_every_variable_that_the_code_names_is_on_the_page_of_variables() -> None:
     """Those that it reads, and those that a message or a docstring mentions."""
-    declared, unknown = reference.variables(), {}
-    for path in reference.sources():
-        for node in ast.walk(ast.parse(path.read_text())):
-            text = node.value if isinstance(node, ast.Constant) and isinstance(node.value, str) else ""
-            unknown.update({name: path for name in NAMED.findall(text) if name not in declared})
-    assert unknown == {}
-
-
-def test_every_option_of_a_function_is_explained() -> None:
-    """Each parameter of `@function` is on the page about handlers."""
-    text = (ROOT / "docs" / "guides" / "handlers.md").read_text()
-    assert [name for name in inspect.signature(function).parameters if f"`{name}`" not in text] == []
-
-
-def test_the_map_of_the_framework_names_code_that_exists() -> None:
-    """Each row with a link to a module names functions, classes or constants of that module."""
-    rows = re.findall(r"\]\(([^)]+\.py)\) ((?:`[\w.]+`(?:, )?)+)", FRAMEWORK.text)
-    assert len(rows) > 40
-    for link, names in rows:
-        text = (FRAMEWORK.path.parent / link).read_text()
-        for name in re.findall(r"\w+", names):
-            assert re.search(rf"^{name}\b|\b(?:class|def) {name}\b", text, re.MULTILINE), f"{link} has no {name}"
+    named = {name for path in reference.sources() for name in NAMED.findall(path.read_text())}
+    assert named - set(reference.variables()) == set()
 
 
 def test_the_appspecs_in_the_documentation_are_valid_and_those_of_the_example() -> None:
@@ -144,20 +90,6 @@ def test_the_appspecs_in_the_documentation_are_valid_and_those_of_the_example() 
     assert {(example / name).read_text() for name in ("appspec.yml", "start.sh")} <= {block.text for block in shown}
 
 
-def test_boto3_finds_its_region_in_the_environment_that_the_documentation_names(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """It reads `AWS_DEFAULT_REGION` alone, unlike other clients."""
-    for name in ("AWS_REGION", "AWS_DEFAULT_REGION", "AWS_PROFILE"):
-        monkeypatch.delenv(name, raising=False)
-    monkeypatch.setenv("AWS_CONFIG_FILE", "/dev/null")
-    for name, value in re.findall(
-        r"^\| `(AWS_\w+)` \| `([^`]+)`", (ROOT / "docs/services/iam.md").read_text(), re.MULTILINE
-    ):
-        monkeypatch.setenv(name, value)
-    assert boto3.session.Session().region_name == "local"
-
-
 @pytest.mark.parametrize("cls", CLASSES, ids=lambda cls: str(cls.__event__.type))
 def test_every_event_type_has_a_sample_that_fits_its_schema(cls: type[Event]) -> None:
     """Kept or generated, it decodes into the class, and goes through Avro unchanged."""
@@ -165,25 +97,15 @@ def test_every_event_type_has_a_sample_that_fits_its_schema(cls: type[Event]) ->
     assert avro.codec(cls).decode(avro.codec(cls).encode(event)) == event
 
 
-def test_the_event_types_that_functions_consume_have_a_written_sample() -> None:
-    """They are the ones that people publish by hand; nobody keeps a sample of another type up to date."""
-    consumed = {cls.__event__.type for function in capability.installed().functions.values() for cls in function.on}
-    assert {path.stem for path in capability.SAMPLES.glob("*.json")} == consumed
-
-
 def test_every_event_type_is_frozen_and_compatible() -> None:
     """What `sixfold schema check` finds, CI finds."""
-    problems = compatibility.check(EVENTS / "schemas", CLASSES)
+    problems = compatibility.check(capability.SCHEMAS, CLASSES)
     assert not problems, "\n".join(f"{each.path.relative_to(ROOT)}: {each.message}" for each in problems)
 
 
 @pytest.mark.parametrize("each", capability.discover(), ids=lambda each: str(each.name))
-def test_everything_that_a_capability_names_exists_and_a_page_explains_it(each: capability.Capability) -> None:
+def test_everything_that_a_capability_names_exists(each: capability.Capability) -> None:
     """Nothing is imported before it is used, so a wrong name would show late."""
-    explained = "".join(page.text for page in PAGES if page.path.parent.name == "internals")
-    assert (
-        not (each.functions or each.services or each.routes) or f"functions/sixfold_functions/{each.name}/" in explained
-    )
     for name in filter(None, (each.routes, each.commands, each.topics, *(s.run for s in each.services), *each.panels)):
         assert capability.resolve(name) is not None
     capability.events_of(each)

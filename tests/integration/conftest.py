@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import shutil
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 
 import pytest
-from tests.conftest import missing
 from tests.support import buses, naming
 
 from sixfold import Event
@@ -34,14 +32,6 @@ async def working(
         process.stopping.set()
         with contextlib.suppress(DeclarationError):  # a test may wait for it
             await task
-
-
-@pytest.fixture(scope="session")
-def java() -> None:
-    """What starts Kafka from its jars, for tests that kill brokers."""
-    absent = [tool for tool in ("java", "mvn") if shutil.which(tool) is None]
-    if absent:
-        missing(f"{' and '.join(absent)} is missing, so no broker of its own can be started for this test")
 
 
 @pytest.fixture

@@ -90,12 +90,8 @@ def compose_tool() -> list[str]:
 
 
 @pytest.fixture(scope="module")
-def image() -> str:
+def image(container_engine: None) -> str:
     """Sixfold's image, built from this checkout."""
-    try:
-        brokers.engine()
-    except brokers.NoEngineError as error:
-        missing(str(error))
     built = subprocess.run([*compose_tool(), "build", "functions-a"], cwd=ROOT, capture_output=True, text=True)
     assert built.returncode == 0, f"{built.stdout[-3000:]}{built.stderr[-3000:]}"
     return os.environ.get("SIXFOLD_IMAGE") or LOCAL_IMAGE

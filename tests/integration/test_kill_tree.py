@@ -24,7 +24,7 @@ from tests.support.tree import Tree
 from tests.support.waiting import eventually
 
 from sixfold import capability
-from sixfold.bus import EARLIEST, Bus, TopicPartition, open_bus
+from sixfold.bus import EARLIEST, Bus, TopicPartition, open_bus, reader
 from sixfold_functions.volume.client import VolumeClient
 
 KILLS = int(os.environ.get("SIXFOLD_TEST_KILLS", "6"))
@@ -44,17 +44,13 @@ class Acknowledged:
     def take(self, lines: list[bytes]) -> None:
         """Take in what a writer said; a number or a place never comes twice."""
         for line in lines:
-            said = msgspec.json.decode(line, type=dict[str, object])
-            if "offsets" in said:
-                found = msgspec.convert(said, writer.Committed)
-                self.advance({TopicPartition(topic, number): offset for topic, number, offset in found.offsets})
+            said = msgspec.json.decode(line, type=writer.Written | writer.Committed)
+            if isinstance(said, writer.Committed):
+                self.advance({TopicPartition(topic, number): offset for topic, number, offset in said.offsets})
             else:
-                each = msgspec.convert(said, writer.Written)
-                place = (each.partition, each.place)
-                assert place not in self.records, (
-                    f"{place} was acknowledged for {self.records[place]} and {each.number}"
-                )
-                self.records[place] = each.number
+                place = (said.partition, said.place)
+                assert place not in self.records, f"{place} was acknowledged twice"
+                self.records[place] = said.number
 
     def advance(self, committed: dict[TopicPartition, int]) -> None:
         """Take in committed offsets; they never go back."""
@@ -63,38 +59,13 @@ class Acknowledged:
         self.committed = committed
 
 
-class Writer:
-    """A writing process; what it says goes to a file, which holds it whatever becomes of the process."""
-
-    def __init__(self, data_dir: Path, what: str, first: int, folder: Path) -> None:
-        self._words = [str(data_dir), what, str(first)]
-        self._said = folder / f"{first}-{what}.said"
-        self._problems = folder / f"{first}-{what}.problems"
-
-    async def start(self) -> None:
-        """Return once it has had its first acknowledgement."""
-        with self._said.open("wb") as said, self._problems.open("wb") as problems:
-            self._process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-m", "tests.support.writer", *self._words), cwd=ROOT, stdout=said, stderr=problems
-            )
-        await eventually(lambda: self._said.stat().st_size or self._ended(), f"an answer to {self._words}", 60)
-        assert not self._ended(), self.problems
-
-    @property
-    def pid(self) -> int:
-        return self._process.pid
-
-    @property
-    def problems(self) -> str:
-        return f"{self._words[1]} ended with {self._process.returncode}: {self._problems.read_text()[-2000:]}"
-
-    def _ended(self) -> bool:
-        return self._process.returncode is not None
-
-    async def killed(self) -> list[bytes]:
-        """The lines that it said until it was killed; whoever ended by himself met an error."""
-        assert await self._process.wait() == -signal.SIGKILL, self.problems
-        return self._said.read_bytes().split(b"\n")[:-1]
+async def start_writer(data_dir: Path, what: str, first: int, said: Path) -> asyncio.subprocess.Process:
+    """Returns after its first acknowledgement. It writes them to a file, which holds them whatever becomes of it."""
+    command = [sys.executable, "-m", "tests.support.writer", str(data_dir), what, str(first)]
+    with said.open("wb") as out:
+        process = await asyncio.create_subprocess_exec(*command, cwd=ROOT, stdout=out)
+    await eventually(lambda: said.stat().st_size or process.returncode is not None, f"an answer to {what}", 60)
+    return process
 
 
 async def check(bus: Bus, client: VolumeClient, acknowledged: Acknowledged) -> None:
@@ -103,13 +74,9 @@ async def check(bus: Bus, client: VolumeClient, acknowledged: Acknowledged) -> N
     held: dict[tuple[int, int], bytes | None] = {}
     if writer.TOPIC.name in await bus.topics():
         partitions = [TopicPartition(writer.TOPIC.name, number) for number in range(writer.TOPIC.partitions)]
-        ends = {tp: (await bus.offsets(tp)).end for tp in partitions}
         async with bus.assign(partitions, start=EARLIEST) as consumer:
-            while any(ends.values()):
-                for tp, records in (await consumer.fetch(records_max=5000, wait_s=5)).items():
-                    held.update(((tp.partition, record.offset), record.value) for record in records)
-                    if records[-1].offset + 1 >= ends[tp]:
-                        ends[tp] = 0
+            async for records in reader.read_to_end(consumer, await reader.end_offsets(bus, partitions)):
+                held.update(((record.partition, record.offset), record.value) for record in records)
     lsn = 1
     while payloads := (await client.read(lsn, 5000)).payloads:
         held.update(((-1, lsn + index), each) for index, each in enumerate(payloads))
@@ -138,12 +105,13 @@ async def test_a_killed_tree_comes_back_with_everything_that_it_acknowledged(tmp
     try:
         for kill in range(KILLS):
             await start_and_check(tree, acknowledged)
-            writers = [Writer(tree.data_dir, what, kill * ROUND_NUMBERS, tmp_path) for what in WRITERS]
-            await asyncio.gather(*(each.start() for each in writers))
+            starts = (start_writer(tree.data_dir, what, kill * ROUND_NUMBERS, tmp_path / what) for what in WRITERS)
+            writers = await asyncio.gather(*starts)
             await asyncio.sleep(rng.uniform(0.05, 1.5))  # the moment of the kill is the seed's, not a condition
             await tree.kill(*(each.pid for each in writers))
-            for each in writers:
-                acknowledged.take(await each.killed())
+            for what, each in zip(WRITERS, writers, strict=True):
+                assert await each.wait() == -signal.SIGKILL, f"{what} ended by itself"
+                acknowledged.take((tmp_path / what).read_bytes().split(b"\n")[:-1])
             await eventually(lambda: not leftovers.holders_of(tree.data_dir), "nobody holds the folder open")
         await start_and_check(tree, acknowledged)
         assert await tree.stop() == 0

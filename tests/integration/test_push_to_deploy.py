@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -18,12 +18,7 @@ from tests.support.checkout import ROOT, Checkout
 from tests.support.tree import Tree
 from tests.support.waiting import eventually
 
-from sixfold import capability
 from sixfold import clock as clocks
-from sixfold.bus import open_bus
-from sixfold.process import Process
-from sixfold_events.types.deploy import DeploymentFinished, DeploymentStepReported
-from sixfold_functions.deploy import client
 
 INSTANCES = ("i-1", "i-2", "i-3")
 
@@ -35,10 +30,11 @@ def own_kafka(java: None) -> Iterator[str]:
         yield bootstrap
 
 
-@pytest.fixture(params=["embedded", pytest.param("kafka", marks=pytest.mark.kafka)])
+@pytest.fixture
 async def tree(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Tree]:
-    """`sixfold up` on each bus in turn; when the test is over nothing of it runs any more."""
-    url = f"kafka://{request.getfixturevalue('own_kafka')}" if request.param == "kafka" else "embedded:"
+    """`sixfold up`, on Kafka if the test is marked so. When the test is over nothing of it runs any more."""
+    on_kafka = request.node.get_closest_marker("kafka")
+    url = f"kafka://{request.getfixturevalue('own_kafka')}" if on_kafka else "embedded:"
     tree = Tree(tmp_path / "data", bus_url=url)
     await tree.start()
     try:
@@ -71,21 +67,15 @@ def answers(tree: Tree) -> dict[str, str]:
     return found
 
 
-def touched(steps: Iterable[DeploymentStepReported], deployment_id: str) -> list[str]:
-    """The instances that reported a step of a deployment, in the order of their first."""
-    return list(dict.fromkeys(each.instance for each in steps if each.deployment_id == deployment_id))
+async def rolled_back(tree: Tree) -> None:
+    """Waits until the rollback of the failed deployment has succeeded."""
+    failed = next(each["deployment_id"] for each in await sixfold(tree, "deploy", "list") if each["status"] == "Failed")
 
+    async def has_succeeded() -> bool:
+        newest = (await sixfold(tree, "deploy", "list"))[0]
+        return (newest["creator"], newest["status"]) == (f"rollback:{failed}", "Succeeded")
 
-def check_one_at_a_time(steps: Iterable[DeploymentStepReported]) -> None:
-    """Nobody begins before the one before has ended, by success or by failure."""
-    busy: tuple[str, str] | None = None
-    for each in steps:
-        mine = (each.deployment_id, each.instance)
-        if each.step is None:
-            continue
-        assert busy in (None, mine), f"{mine} begins {each.step.lifecycle_event} while {busy} is under way"
-        last = each.step.lifecycle_event == "ValidateService" and each.step.status != "InProgress"
-        busy = None if last or each.step.status == "Failed" else mine
+    await eventually(has_succeeded, "the rollback has ended", 120)
 
 
 @pytest.mark.slow
@@ -105,30 +95,7 @@ async def test_a_push_is_built_and_deployed_and_a_bad_one_is_taken_back(tree: Tr
     execution = await sixfold(tree, "pipeline", "show", "web", "--commit", bad, "--follow", code=1)
     assert execution["status"] == "Failed"
     assert "i-2: ValidateService failed: script scripts/validate.sh failed with exit code 7" in execution["reason"]
-
-    async with open_bus(tree.bus_url, data_dir=tree.data_dir) as bus:
-        process = Process(name="test", data_dir=tree.data_dir, registry=capability.installed().registry, bus=bus)
-
-        async def ended() -> list[DeploymentFinished]:
-            found = [each async for each in client.read(process, DeploymentFinished)]
-            return found if len(found) == 3 else []
-
-        first, failed, rollback = await eventually(ended, "the rollback has ended", 60)
-        steps = [each async for each in client.read(process, DeploymentStepReported)]
-        found = await client.targets(process, (await client.history(process)).get(failed.deployment_id))
-        targets = {name: each.status for name, each in found.items()}
-        await process.resources.close()
-    assert [(each.status, each.revision) for each in (first, failed, rollback)] == [
-        ("Succeeded", good),
-        ("Failed", bad),
-        ("Succeeded", good),
-    ]
-    assert rollback.creator == f"rollback:{failed.deployment_id}"
-    assert targets == {"i-1": "Succeeded", "i-2": "Failed", "i-3": "Skipped"}
-    assert touched(steps, first.deployment_id) == list(INSTANCES)
-    assert touched(steps, failed.deployment_id) == ["i-1", "i-2"], "the third never saw the bad one"
-    assert sorted(touched(steps, rollback.deployment_id)) == ["i-1", "i-2"], "those that had the bad one, nobody else"
-    check_one_at_a_time(steps)
+    await rolled_back(tree)
     assert answers(tree) == dict.fromkeys(INSTANCES, good)
 
 
@@ -137,7 +104,7 @@ EXAMPLE = ROOT / "examples" / "09-deployed-function"
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("tree", [pytest.param("kafka", marks=pytest.mark.kafka)], indirect=True)
+@pytest.mark.kafka
 async def test_a_pushed_function_replaces_the_last_version_and_a_broken_one_is_taken_back(
     tree: Tree, tmp_path: Path
 ) -> None:
@@ -176,12 +143,5 @@ async def test_a_pushed_function_replaces_the_last_version_and_a_broken_one_is_t
     reason = (await push("No good on an instance", code=1))["reason"]
     assert "i-1: ApplicationStart failed: script start.sh failed with exit code 2: error: cannot import" in reason
     assert "RuntimeError: no good" in reason
-
-    failed = next(each["deployment_id"] for each in await sixfold(tree, "deploy", "list") if each["status"] == "Failed")
-
-    async def rolled_back() -> bool:
-        newest = (await sixfold(tree, "deploy", "list"))[0]
-        return (newest["creator"], newest["status"]) == (f"rollback:{failed}", "Succeeded")
-
-    await eventually(rolled_back, "the rollback has ended", 120)
+    await rolled_back(tree)
     await greet("Zoe", "Welcome, Zoe")

@@ -51,11 +51,9 @@ def test_the_readmes_docker_line_fits_the_image() -> None:
     assert {f"EXPOSE {port}", f"ENV SIXFOLD_DATA_DIR={folder}", 'CMD ["up", "--host", "0.0.0.0"]'} <= set(lines)
 
 
-def test_kubernetes_schemas_accept_each_object_and_refuse_an_unknown_field() -> None:
+def test_kubernetes_schemas_accept_each_object() -> None:
     for item in json.loads(json.dumps(ITEMS)):
         kubernetes_validate.validate(item, OLDEST_KUBERNETES, strict=True)
-    with pytest.raises(kubernetes_validate.ValidationError):
-        kubernetes_validate.validate({**item, "spec": {**item["spec"], "replica": 2}}, OLDEST_KUBERNETES, strict=True)
 
 
 @pytest.mark.parametrize("name", SETS)

@@ -14,7 +14,6 @@ import boto3
 import pytest
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
-from tests.conftest import missing
 from tests.support import brokers, counting_app, releases, waiting
 
 from sixfold import capability
@@ -84,10 +83,8 @@ class Machine:
 
 
 @pytest.fixture
-def machines(tmp_path: Path) -> Iterator[tuple[Machine, Machine]]:
+def machines(java: None, tmp_path: Path) -> Iterator[tuple[Machine, Machine]]:
     """The previous release and this one, on a broker of their own. A write quorum needs copies of both."""
-    if shutil.which("java") is None:
-        missing("Kafka needs java")
     source = releases.previous(
         tmp_path / "source", "runtime", "events", "functions", "pyproject.toml", "README.md", "LICENSE"
     )

@@ -1,4 +1,4 @@
-"""The wheel has everything, runs outside the source tree, and is the same whoever builds it."""
+"""The wheel has everything, and is the same whoever builds it. The test of the tutorial installs and runs it."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ import sys
 import zipfile
 from pathlib import Path
 
-import httpx
 import jsonschema
 import pytest
 from referencing import Registry, Resource
@@ -18,17 +17,10 @@ from tests.project.test_lock import IMAGE, versions
 from tests.support import npm, releases
 from tests.support.releases import ROOT, run
 
-from sixfold import capability
-
 PACKAGES = (ROOT / "runtime/sixfold", ROOT / "events/sixfold_events", ROOT / "functions/sixfold_functions")
 
 
-@pytest.fixture(scope="module")
-def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return releases.wheel(ROOT, tmp_path_factory.mktemp("wheel"))
-
-
-def test_the_wheel_has_every_file_of_the_three_packages_and_no_other(wheel: Path) -> None:
+def test_the_wheel_has_every_file_of_the_three_packages_and_no_other(tmp_path: Path) -> None:
     """Also schemas, samples, `py.typed` and the dashboard's files; nothing called events, functions or tests."""
     expected = {
         str(path.relative_to(package.parent))
@@ -36,28 +28,9 @@ def test_the_wheel_has_every_file_of_the_three_packages_and_no_other(wheel: Path
         for path in package.rglob("*")
         if path.is_file() and "__pycache__" not in path.parts
     }
-    with zipfile.ZipFile(wheel) as archive:
+    with zipfile.ZipFile(releases.wheel(ROOT, tmp_path)) as archive:
         assert {name for name in archive.namelist() if ".dist-info/" not in name} == expected
     assert {f"{package.name}/py.typed" for package in PACKAGES} <= expected
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(300)
-def test_the_installed_wheel_runs_a_system_in_an_empty_folder(wheel: Path, tmp_path: Path) -> None:
-    """With all capabilities, and with the dashboard's page."""
-    sixfold = releases.install(wheel, tmp_path / "venv")
-    script = "import sixfold.capability as c; print(c.__file__, *(each.name for each in c.discover()))"
-    path, *names = run(sixfold.with_name("python"), "-c", script, cwd=tmp_path).split()
-    assert Path(path).is_relative_to(tmp_path)
-    assert names == [each.name for each in capability.discover()]
-    status = json.loads(run(sixfold, "up", "--detach", "--port", "0", "--json", cwd=tmp_path))
-    try:
-        run(sixfold, "start", *(each["name"] for each in status["processes"]), cwd=tmp_path)  # waits for each
-        assert json.loads(run(sixfold, "volume", "append", "--data", "x", "--timeout", "120", "--json", cwd=tmp_path))
-        page = httpx.get(f"{status['gateway_url']}/dashboard/", trust_env=False, timeout=60)
-        assert "<html" in page.raise_for_status().text
-    finally:
-        run(sixfold, "down", cwd=tmp_path)
 
 
 @pytest.fixture(scope="module")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 import shlex
 from collections.abc import Iterator, Sequence
@@ -27,11 +28,8 @@ class Command(NamedTuple):
     def options(self) -> set[str]:
         return {name for parameter in self.command.params for name in (*parameter.opts, *parameter.secondary_opts)}
 
-    @property
-    def texts(self) -> list[str]:
-        return [self.command.help or "", *(getattr(each, "help", None) or "" for each in self.command.params)]
 
-
+@functools.cache
 def root() -> Any:
     """The command line with its global options."""
     return typer.main.get_command(app)
@@ -40,11 +38,6 @@ def root() -> Any:
 def commands() -> list[Command]:
     """All commands, including those of capabilities."""
     return [each for each in _below(root(), ()) if not _is_group(each.command)]
-
-
-def groups() -> list[Command]:
-    """All groups of commands, except the command line itself."""
-    return [each for each in _below(root(), ()) if each.words and _is_group(each.command)]
 
 
 def _is_group(command: Any) -> bool:

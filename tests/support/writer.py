@@ -27,7 +27,7 @@ LANE_NUMBERS = 1_000_000
 BATCH_MAX = 20
 
 
-class Written(msgspec.Struct, frozen=True):
+class Written(msgspec.Struct, frozen=True, tag=True):
     """An acknowledged record."""
 
     number: int
@@ -37,7 +37,7 @@ class Written(msgspec.Struct, frozen=True):
     """Its offset or its LSN."""
 
 
-class Committed(msgspec.Struct, frozen=True):
+class Committed(msgspec.Struct, frozen=True, tag=True):
     """Committed offsets of GROUP as (topic, partition, offset)."""
 
     offsets: list[tuple[str, int, int]]
