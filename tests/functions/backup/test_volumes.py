@@ -79,8 +79,7 @@ async def test_snapshots_move_to_the_store_come_back_with_the_system_and_move_ho
     assert system.backup.status.warnings == verified.warnings == volumes.unencrypted([NAME])
     shutil.rmtree(system.data_dir / "backups")
     target = await system.restored()
-    async with in_process_cluster.opened(target, name=NAME) as volume:
-        await volume.start(*placement.COPIES)
+    async with in_process_cluster.running(target, name=NAME) as volume:
         assert await volume.read(first_lsn=3) == [b"record 3", b"record 4"]
     assert states(target) == [b"state at 4"]
     async with running(target, system.store, system.clock) as heir:
@@ -128,8 +127,7 @@ async def test_a_snapshot_that_is_stored_during_a_move_arrives(tmp_path: Path) -
         client.back_up_volumes(tmp_path, str(tmp_path / "store"))
         yield b"state"
 
-    async with in_process_cluster.opened(tmp_path, name=NAME) as volume:
-        await volume.start(*placement.COPIES)
+    async with in_process_cluster.running(tmp_path, name=NAME) as volume:
         await volume.append_each([b"1"])
         await client.Snapshots(volume.process("owner"), NAME).save(1, chunks())
     assert (current(tmp_path).url, states(tmp_path)) == ((tmp_path / "store").as_uri(), [b"state"])

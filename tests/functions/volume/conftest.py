@@ -10,13 +10,10 @@ from tests.functions.kms.local_system import System, running_system
 from tests.functions.volume import in_process_cluster
 from tests.support import buses
 
-from sixfold_functions.volume.protocol import placement
-
 
 @pytest.fixture
 async def volume(tmp_path: Path) -> AsyncIterator[in_process_cluster.InsideVolume]:
-    async with in_process_cluster.opened(tmp_path) as made:
-        await made.start(*placement.COPIES)
+    async with in_process_cluster.running(tmp_path) as made:
         yield made
 
 

@@ -166,6 +166,14 @@ async def opened(data_dir: Path, *specs: TopicSpec, name: str = "default") -> As
             await volume.close()
 
 
+@contextlib.asynccontextmanager
+async def running(data_dir: Path, *specs: TopicSpec, name: str = "default") -> AsyncIterator[InsideVolume]:
+    """A volume whose six copies run."""
+    async with opened(data_dir, *specs, name=name) as volume:
+        await volume.start(*placement.COPIES)
+        yield volume
+
+
 class FaultyBus:
     """As a cluster whose brokers fail one by one; what it is not asked to break is the real bus."""
 

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import random
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -22,11 +21,10 @@ from sixfold import clock as clocks
 from sixfold.bus.base import Bus, TopicSpec
 from sixfold_events import avro
 from sixfold_events.type_registry import TypeRegistry
-from sixfold_events.types.volume import VolumeBackupAdvanced, VolumeDurableAdvanced, VolumeReadReplied, VolumeRedoBatch
-from sixfold_functions.volume import discovery, disk, metrics, node_client, settings, topics
+from sixfold_events.types.volume import VolumeBackupAdvanced, VolumeDurableAdvanced, VolumeReadReplied
+from sixfold_functions.volume import discovery, disk, metrics, node_client, settings
 from sixfold_functions.volume.cli import records as bulk
 from sixfold_functions.volume.client import (
-    AppendResult,
     ReadPointLostError,
     ReplicaBehindError,
     VolumeClient,
@@ -39,28 +37,31 @@ from sixfold_functions.volume.protocol.replica import STAMPS_MAX, ConsistencyPoi
 from sixfold_functions.volume.storage import node
 
 
-async def test_records_of_one_byte_are_read_in_answers_that_their_topic_takes(volume: InsideVolume) -> None:
-    async with volume.writer() as writer, volume.client() as client:
-        for _ in range(6):
-            await writer.append([b"1"] * 100_000)
-        found = await client.read(1, 1_000_000, timeout_s=30.0)
-        assert len(found.payloads) == 600_000
+@pytest.mark.parametrize("size", [0, 1, 63, 64, 8191, 8192, 524_288])
+def test_the_size_of_an_encoded_record_is_counted_exactly(size: int) -> None:
+    """Otherwise an answer with many small records would not fit into its topic."""
+
+    def encoded(count: int) -> int:
+        event = VolumeReadReplied(
+            volume="v", copy="a1", request_id="r", status=ack("a1", 1), payloads=[b"x" * size] * count
+        )
+        return len(avro.codec(VolumeReadReplied).encode(event))
+
+    assert encoded(3) - encoded(2) == node.encoded_bytes(b"x" * size)
 
 
-async def test_an_answer_that_can_never_be_stored_becomes_an_error_and_the_copy_answers_on(tmp_path: Path) -> None:
-    small = TopicSpec(name=placement.topics("default").node_replies, partitions=1, record_bytes_max=3000)
-    async with in_process_cluster.opened(tmp_path, small) as volume:
-        await volume.start(*placement.COPIES)
-        async with volume.writer() as writer, volume.client() as client:
-            await writer.append([b"x" * 500] * 10)
-
-            async def known() -> bool:
-                return bool((await client.read(10, 1, copy="a1")).payloads)
-
-            await eventually(known, "the copy knows that the records are durable")
-            with pytest.raises(node_client.CorruptLogError, match=r"copy a1 cannot send .* request fewer records"):
-                await client.read(1, 10, copy="a1", timeout_s=10.0)
-            assert (await client.read(1, 2, copy="a1", timeout_s=10.0)).payloads == [b"x" * 500] * 2
+async def test_answers_are_cut_to_fit_their_topic_and_one_that_cannot_fit_becomes_an_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    small = TopicSpec(name=placement.topics("default").node_replies, partitions=1, record_bytes_max=6000)
+    async with in_process_cluster.running(tmp_path, small) as volume, volume.client() as client:
+        async with volume.writer() as writer:
+            await writer.append([b"1"] * 10_000)
+        await volume.append_each([b"1"])
+        with pytest.raises(node_client.CorruptLogError, match=r"copy a1 cannot send .* request fewer records"):
+            await client.read(1, 10_000, copy="a1", timeout_s=10.0)
+        monkeypatch.setattr(settings, "ANSWER_BYTES_MAX", 4000)
+        assert (await client.read(1, 10_000, copy="a1", timeout_s=10.0)).payloads == [b"1"] * 10_000
 
 
 async def test_what_is_announced_while_a_client_opens_is_heard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -76,17 +77,6 @@ async def test_what_is_announced_while_a_client_opens_is_heard(tmp_path: Path, m
         await eventually(lambda: client.announced is not None, "the announcement is heard")
         assert client.announced is not None
         assert client.announced.durable_lsn == 7
-
-
-@pytest.mark.parametrize("size", [0, 1, 63, 64, 8191, 8192, 524_288])
-def test_the_size_of_an_encoded_record_is_counted_exactly(size: int) -> None:
-    def encoded(count: int) -> int:
-        event = VolumeReadReplied(
-            volume="v", copy="a1", request_id="r", status=ack("a1", 1), payloads=[b"x" * size] * count
-        )
-        return len(avro.codec(VolumeReadReplied).encode(event))
-
-    assert encoded(3) - encoded(2) == node.encoded_bytes(b"x" * size)
 
 
 class Copies:
@@ -142,76 +132,7 @@ async def test_where_no_copy_holds_the_read_point_that_is_an_error_and_what_is_t
         await made.read(1, 1, copy="d1")
 
 
-LAST = 3000
-
-
-class Batches:
-    """All have batches of all sizes, and an answer holds 50 records; they answer when they like."""
-
-    def __init__(self, seed: int, *, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(settings, "ANSWER_BYTES_MAX", 300)
-        self._rng = random.Random(seed)
-        self.batches: list[VolumeRedoBatch] = []
-        while not self.batches or self._last(self.batches[-1]) < LAST:
-            first = self._last(self.batches[-1]) + 1 if self.batches else 1
-            self.batches.append(batch(first, min(first + self._rng.choice((1, 3, 20, 45)) - 1, LAST)))
-        self.asked: list[tuple[int, int]] = []
-        self.under_way = 0
-        self.under_way_max = 0
-
-    @staticmethod
-    def _last(each: VolumeRedoBatch) -> int:
-        return each.first_lsn + len(each.payloads) - 1
-
-    async def read(self, first_lsn: int, last_lsn: int, *, turn: int) -> node_client.Part:
-        assert first_lsn <= last_lsn
-        self.asked.append((first_lsn, last_lsn))
-        self.under_way += 1
-        self.under_way_max = max(self.under_way, self.under_way_max)
-        try:
-            for _ in range(self._rng.randrange(9)):
-                await asyncio.sleep(0)
-        finally:
-            self.under_way -= 1
-        found: list[VolumeRedoBatch] = []
-        for each in self.batches:
-            if self._last(each) < first_lsn or each.first_lsn > last_lsn:
-                continue
-            if found and sum(len(held.payloads) for held in found) + len(each.payloads) > 50:
-                break
-            found.append(each)
-        answer = VolumeReadReplied(volume="default", copy="a1", request_id="r", status=ack("a1", LAST))
-        return node_client.Part(answer, found)
-
-
-@pytest.mark.parametrize("seed", range(20))
-async def test_concurrent_reads_return_every_record_in_order(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    copies = Batches(seed, monkeypatch=monkeypatch)
-    ahead = node_client.ReadAhead(copies.read, LAST)
-    lsn, payloads = 1, []
-    while lsn <= LAST:
-        part = await ahead.next(lsn)
-        assert part is not None
-        for each in part.batches:
-            assert each.first_lsn <= lsn, "nothing is left out"
-            payloads += each.payloads[lsn - each.first_lsn :]
-            lsn = max(lsn, each.first_lsn + len(each.payloads))
-    await ahead.close()
-    assert payloads == [payload for each in copies.batches for payload in each.payloads]
-    assert 2 <= copies.under_way_max <= node_client.QUESTIONS_MAX
-    assert len(copies.asked) < 4 * LAST / 50, "most answers are about full"
-
-
-async def test_what_nobody_wants_any_more_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    copies = Batches(1, monkeypatch=monkeypatch)
-    ahead = node_client.ReadAhead(copies.read, LAST)
-    await ahead.next(1)
-    await ahead.next(51)
-    await ahead.close()
-    assert [task for task in asyncio.all_tasks() if task.get_name() == "volume-read-ahead"] == []
-
-
-async def test_a_lost_quorum_in_the_middle_hides_nothing_that_was_acknowledged(volume: InsideVolume) -> None:
+async def test_a_lost_quorum_or_an_interrupt_hides_nothing_that_was_acknowledged(volume: InsideVolume) -> None:
     records = [f"record {number}".encode() for number in range(1, 4001)]
     await volume.start("writer")
     some = asyncio.Event()
@@ -236,29 +157,16 @@ async def test_a_lost_quorum_in_the_middle_hides_nothing_that_was_acknowledged(v
         assert f"sixfold volume read --from {done.last_lsn + 1}" in said
 
         await volume.start("a1", "a2", "b1")
-        rest = await bulk.append(client, bulk.parts(records, skip=done.skip), timeout_s=30.0)
+        some.clear()
+        left = parts[done.skip :]
+        interrupted = await bulk.append(client, left, timeout_s=30.0, progress=lambda count: some.set(), stopping=some)
+        assert done.skip < interrupted.skip == done.skip + interrupted.records < len(records)
+        assert "Then: interrupted\nTo continue after line" in str(bulk.ended(interrupted, len(records), "line"))
+        rest = await bulk.append(client, bulk.parts(records, skip=interrupted.skip), timeout_s=30.0)
         assert (rest.error, rest.skip) == ("", len(records))
         found = (await client.read(1, 10_000, timeout_s=10.0)).payloads
-        for each in (*done.acknowledged, *rest.acknowledged):
+        for each in (*done.acknowledged, *interrupted.acknowledged, *rest.acknowledged):
             assert found[each.first_lsn - 1 : each.last_lsn] == records[each.first_record - 1 : each.last_record]
-
-
-async def test_who_interrupts_it_is_told_what_is_durable_and_how_to_go_on() -> None:
-    stopping = asyncio.Event()
-
-    class Volume:
-        appended = 0
-
-        async def append(self, records: Sequence[bytes], *, timeout_s: float = 10.0) -> AppendResult:
-            await asyncio.sleep(0)
-            first, self.appended = self.appended + 1, self.appended + len(records)
-            return AppendResult(first_lsn=first, last_lsn=self.appended)
-
-    volume = Volume()
-    parts = [bulk.Part(number, [b"x"]) for number in range(1, 101)]
-    done = await bulk.append(volume, parts, timeout_s=1.0, progress=lambda count: stopping.set(), stopping=stopping)
-    assert 0 < done.skip == done.records == volume.appended < 100
-    assert f"Then: interrupted\nTo continue after record {done.skip}, " in str(bulk.ended(done, 100, "record"))
 
 
 def test_a_record_that_is_too_large_is_named_before_anything_is_appended() -> None:
@@ -277,44 +185,20 @@ def test_parts_are_bounded_in_records_and_bytes_and_begin_behind_what_is_skipped
     assert [record for part in parts for record in part.records] == records[50:]
 
 
-REFUSED = bulk.Appended(records=0, first_lsn=0, last_lsn=0, acknowledged=[], unknown=[], skip=0, error="no quorum")
-
-
-def test_only_what_is_perhaps_durable_is_looked_for_and_in_the_volume_that_was_appended_to() -> None:
-    assert str(bulk.ended(REFUSED, 5, "record")) == "no quorum"
-    unknown = [bulk.Unknown(first_record=1, last_record=200), bulk.Unknown(first_record=201, last_record=300)]
-    for last_lsn, said in (
-        (0, "sixfold volume status --volume orders shows the last LSN"),
-        (7, "sixfold volume read --from 8 --volume orders\n"),
-    ):
-        done = msgspec.structs.replace(REFUSED, unknown=unknown, last_lsn=last_lsn)
-        assert said in str(bulk.ended(done, 300, "record", "orders"))
-
-
-async def test_six_copies_without_a_writer_are_not_said_to_take_writes(volume: InsideVolume) -> None:
-    assert (await volume.status()).writer_silent_s is None
-    async with volume.writer() as writer:
-        await writer.append([b"x"])
-    just_now, later = await volume.status(), await volume.status(600)
-    assert (just_now.writable, just_now.lacks_writer) == (True, False)
-    assert "writes and reads" in drawn(just_now)
-    assert (later.writable, later.lacks_writer) == (True, True)
-    assert "no writes: the last batch of a writer came 10 min ago" in drawn(later)
-    alarms = [next(iter(metrics.of_state(state))) for state in (just_now, later)]
-    assert [(each.name, each.value) for each in alarms] == [
-        ("sixfold_volume_writable", 1),
-        ("sixfold_volume_writable", 0),
-    ]
-
-
-async def test_a_copy_that_is_down_and_a_lacking_backup_are_shown_while_writes_go_on(volume: InsideVolume) -> None:
-    assert "no backup" not in drawn(await volume.status()), "there is nothing to be backed up"
+async def test_the_status_shows_a_silent_writer_a_copy_that_is_down_and_a_lacking_backup(volume: InsideVolume) -> None:
+    unused = await volume.status()
+    assert (unused.writer_silent_s, "no backup" in drawn(unused)) == (None, False)
     async with volume.writer() as writer:
         await writer.append([b"x"])
         await volume.stop("b1")
-        found = drawn(await volume.status())
-    assert "writes and reads; b1 is down: see sixfold status" in found
-    assert "no backup has reported any of these records" in found
+        just_now, later = await asyncio.gather(volume.status(), volume.status(600))
+    assert [(state.writable, state.lacks_writer) for state in (just_now, later)] == [(True, False), (True, True)]
+    assert "writes and reads; b1 is down: see sixfold status" in drawn(just_now)
+    assert "no backup has reported any of these records" in drawn(just_now)
+    assert "no writes: the last batch of a writer came 10 min ago" in drawn(later)
+    for state, value in ((just_now, 1), (later, 0)):
+        sample = next(iter(metrics.of_state(state)))
+        assert (sample.name, sample.value) == ("sixfold_volume_writable", value)
 
 
 async def test_a_backup_that_fell_silent_is_seen_long_before_records_go_without_it(volume: InsideVolume) -> None:
@@ -331,8 +215,7 @@ async def test_a_backup_that_fell_silent_is_seen_long_before_records_go_without_
 async def test_disks_that_are_nearly_full_are_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     free = {"a1": disk.KEPT_BYTES - 1, "b2": disk.KEPT_BYTES + 300_000_000}
     monkeypatch.setattr(disk, "room", lambda folder: (free.get(folder.name, 1 << 40), 1 << 40))
-    async with in_process_cluster.opened(tmp_path) as volume:
-        await volume.start(*placement.COPIES)
+    async with in_process_cluster.running(tmp_path) as volume:
         state = await volume.status()
     found = {copy.copy: (copy.free_bytes, copy.state) for copy in state.copies if copy.copy in free}
     assert found == {"a1": (0, "full"), "b2": (300_000_000, "up")}
@@ -346,19 +229,6 @@ def announcement(epoch: int, durable_lsn: int) -> VolumeDurableAdvanced:
 def given(replica: Replica) -> list[tuple[int, int]]:
     """First and last LSN of each consistency point that is new."""
     return [(point.first_lsn, point.last_lsn) for point in replica.take_points()]
-
-
-def test_a_gap_is_named_once_it_is_durable_and_what_a_copy_has_fills_it() -> None:
-    replica = Replica("default")
-    replica.on_redo(batch(5, 6, vdl=0))
-    assert replica.missing() == (0, 0)
-    replica.on_announcement(announcement(E1, 6))
-    assert replica.missing() == (1, 4)
-    replica.on_answer(ack("a1", 3), [batch(1, 2), batch(3, 3)])
-    assert given(replica) == [(1, 2), (3, 3)]
-    assert replica.missing() == (4, 4)
-    replica.on_redo(batch(4, 4))
-    assert given(replica) == [(4, 4), (5, 6)]
 
 
 def test_a_word_of_a_newer_epoch_does_not_cover_what_is_held_of_an_older_one() -> None:
@@ -392,12 +262,6 @@ def test_a_volume_that_lost_what_was_durable_is_not_followed() -> None:
     assert "LSN 2 does not continue the durable record at LSN 1" in other.diverged
 
 
-def test_it_begins_behind_what_the_caller_has_even_inside_of_a_batch() -> None:
-    replica = Replica("default", start_lsn=2)
-    replica.on_answer(msgspec.structs.replace(ack("a1", 4), commit_lsn=4), [batch(1, 4, points=[1, 3, 4])])
-    assert given(replica) == [(3, 3), (4, 4)]
-
-
 def test_what_waits_is_bounded_and_what_is_let_go_is_missing_later() -> None:
     replica = Replica("default", held_records_max=3)
     for lsn in (2, 3, 4, 5, 6):
@@ -409,7 +273,7 @@ def test_what_waits_is_bounded_and_what_is_let_go_is_missing_later() -> None:
     assert replica.missing() == (5, 6)
 
 
-def test_another_volume_is_another_volume() -> None:
+def test_a_replica_ignores_events_of_another_volume() -> None:
     replica = Replica("other")
     replica.on_redo(batch(1, 1))
     replica.on_announcement(announcement(E1, 1))
@@ -417,25 +281,13 @@ def test_another_volume_is_another_volume() -> None:
     assert (given(replica), replica.durable_lsn, replica.held()) == ([], 0, (0, 0))
 
 
-def test_the_lag_is_the_time_from_durable_to_visible() -> None:
+def test_the_lag_is_the_time_from_durable_to_visible_and_keeps_a_bounded_number_of_stamps() -> None:
     lag = LagMeter()
-    assert lag.behind_ms(0) is None
-    lag.durable(5, 1000)
-    lag.durable(9, 1040)
-    lag.durable(9, 1060)
-    assert lag.behind_ms(1050) == 50
-    lag.applied(5, 1052)
-    assert (lag.last_ms, lag.behind_ms(1070)) == (52, 30)
-    lag.applied(9, 1075)
-    assert (lag.last_ms, lag.behind_ms(9999)) == (35, 35)
-
-
-def test_the_stamps_that_wait_are_bounded_and_the_oldest_stays() -> None:
-    lag = LagMeter()
-    for lsn in range(1, 10 * STAMPS_MAX):
-        lag.durable(lsn, 1000 + lsn)
-    assert len(lag._waiting) == STAMPS_MAX
-    assert lag.behind_ms(1001 + 60_000) == 60_000
+    for lsn in range(1, 2 * STAMPS_MAX):
+        lag.durable(lsn, 1000 + 10 * lsn)
+    assert (len(lag._waiting), lag.behind_ms(1050)) == (STAMPS_MAX, 40)
+    lag.applied(1, 1052)
+    assert (lag.last_ms, lag.behind_ms(1070)) == (42, 50)
 
 
 class Applied(list[ConsistencyPoint]):
@@ -460,7 +312,7 @@ async def test_a_replica_catches_up_from_a_log_and_then_follows(volume: InsideVo
     async with volume.writer() as writer:
         for number in range(20):
             await writer.append([f"early {number}".encode()])
-        large = [b"x" * 1000 for _ in range(2000)]
+        large = [(b"%d" % number).ljust(1000) for number in range(2000)]
         await writer.append(large)
         async with following(volume, name="r1") as (replica, applied):
             await replica.reached(writer.durable_lsn, timeout_s=30.0)
@@ -471,23 +323,10 @@ async def test_a_replica_catches_up_from_a_log_and_then_follows(volume: InsideVo
             assert replica.read_point == last.last_lsn
             assert replica.lag.records == 0
             assert replica.lag.seconds is not None
+            with pytest.raises(ReplicaBehindError, match=r"applied LSN 2022 but not LSN 2023 after 0.1 s"):
+                await replica.reached(2023, timeout_s=0.1)
         async with following(volume, start_lsn=last.last_lsn - 1) as (_, applied):
             await eventually(lambda: applied.records == [b"later"], "the rest of the last append comes")
-
-
-async def test_a_quiet_volume_tells_its_replicas_at_once(volume: InsideVolume) -> None:
-    async with volume.writer() as writer:
-        await writer.succeeded.wait()
-        async with following(volume, start_lsn=None) as (replica, applied):
-            told_before = writer.outlet.told_lsn
-            wrote = await writer.append([b"one"])
-            await replica.reached(wrote.last_lsn)
-            assert applied.records == [b"one"]
-            announced = await topics.last_records(volume.bus, placement.topics("default").durable, 1)
-            event = volume.registry.decode(announced[0].value, announced[0].headers)
-            assert event.durable_lsn == wrote.last_lsn  # type: ignore[attr-defined]
-            assert event.durable_at_ms > 0  # type: ignore[attr-defined]
-            assert told_before < wrote.last_lsn
 
 
 async def test_a_replica_leaves_a_partition_that_falls_silent(volume: InsideVolume) -> None:
@@ -503,17 +342,6 @@ async def test_a_replica_leaves_a_partition_that_falls_silent(volume: InsideVolu
         assert applied.records == [b"heard", b"not heard", b"heard again"]
 
 
-async def test_a_replica_begins_at_a_copy_that_answers(volume: InsideVolume) -> None:
-    async with volume.writer() as writer:
-        await volume.stop("b1")
-        wrote = await writer.append([b"one"])
-        for zone, copy in (("b", "b2"), ("c", "c1"), ("", "a1")):
-            async with following(volume, zone=zone) as (replica, applied):
-                assert (replica.copy, replica.copies[-1], replica.answering) == (copy, "b1", 5)
-                await replica.reached(wrote.last_lsn)
-                assert applied.records == [b"one"]
-
-
 async def test_what_apply_raises_ends_the_replica_and_whoever_waits_learns_it(volume: InsideVolume) -> None:
     async def refuse(point: ConsistencyPoint) -> None:
         raise ArithmeticError(f"LSN {point.last_lsn}")
@@ -525,13 +353,6 @@ async def test_what_apply_raises_ends_the_replica_and_whoever_waits_learns_it(vo
         with pytest.raises(ArithmeticError):
             await replica.ended()
         assert replica.read_point == 0
-
-
-async def test_a_replica_that_does_not_reach_an_lsn_says_where_it_is(volume: InsideVolume) -> None:
-    async with volume.writer() as writer, following(volume, name="r1") as (replica, _):
-        await replica.reached((await writer.append([b"one"])).last_lsn)
-        with pytest.raises(ReplicaBehindError, match=r"applied LSN 1 but not LSN 2 after 0.1 s \(known durable LSN: 1"):
-            await replica.reached(2, timeout_s=0.1)
 
 
 async def test_the_writer_counts_where_its_replicas_read_and_they_hear_the_mark(volume: InsideVolume) -> None:

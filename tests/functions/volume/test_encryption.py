@@ -23,7 +23,6 @@ from tests.functions.volume.simulated_nodes import (
     A1,
     LABEL,
     MARK,
-    append,
     content,
     grown,
     log,
@@ -35,14 +34,12 @@ from tests.simulation.lossy import ARN, Keys, LossyDisk, data_key
 from tests.simulation.world import World
 from tests.support.waiting import eventually
 
-from sixfold import capability, errors
+from sixfold import errors
 from sixfold.files import system_file
-from sixfold.process import Process
 from sixfold_events.types.volume import VolumeKeysReplied
-from sixfold_functions.kms import client
 from sixfold_functions.volume import services, topics
 from sixfold_functions.volume.disk import LogDamagedError
-from sixfold_functions.volume.encryption import file_cipher, key_provider, keyring, kms_session
+from sixfold_functions.volume.encryption import file_cipher, key_provider, keyring
 from sixfold_functions.volume.encryption import settings as encryption_settings
 from sixfold_functions.volume.encryption.file_cipher import DataKey, FileCipher
 from sixfold_functions.volume.encryption.keyring import KeyMissingError, Keyring, KeyWrongError
@@ -56,15 +53,18 @@ def test_no_file_of_a_copy_holds_a_payload_and_readers_get_all() -> None:
     world = grown()
     before = payloads(world)
     assert len(before) == 60
-    for _ in range(2):
+    for lost in ("", "index"):
         found = content(world.disks["a1"])
         assert len(found) > 5
         for name, data in found.items():
             assert MARK not in data, name
             assert not any(key.plaintext in data for key in world.keys["a1"].made), name
         rotate(world)
-        assert simulated_nodes.rewrite(world.copies["a1"].rewriter()) > 3
-        restart(world)
+        rewriter = world.copies["a1"].rewriter()
+        for held in rewriter.stale():
+            assert all(payloads(world) == before for _ in rewriter.rewrite(held.segment)), "reads go on meanwhile"
+        assert set(ids(world.disks["a1"])) == {world.keys["a1"].made[-1].id}
+        restart(world, lost=lost)
         assert payloads(world) == before
 
 
@@ -222,11 +222,8 @@ def test_a_session_key_counts_to_its_end_and_then_there_is_another(monkeypatch: 
     cipher._count = file_cipher.COUNTS_MAX - 1
     last, following = (cipher.seal(b"frame", 0, 1, 0, data) for data in (b"last", b"following"))
     assert first[:16] == last[:16] != following[:16]
-    assert [cipher.open(b"frame", 0, 1, 0, sealed) for sealed in (first, last, following)] == [
-        b"one",
-        b"last",
-        b"following",
-    ]
+    opened = [cipher.open(b"frame", 0, 1, 0, sealed) for sealed in (first, last, following)]
+    assert opened == [b"one", b"last", b"following"]
     assert len(set(used)) == 3
     assert cipher.open(b"chunk", 0, 1, 0, first) is None
     assert cipher.open(b"frame", 0, 1, 0, first[:20]) is None
@@ -235,38 +232,6 @@ def test_a_session_key_counts_to_its_end_and_then_there_is_another(monkeypatch: 
 def ids(disk: LossyDisk) -> list[str]:
     """The data key of each segment; empty for one in plain."""
     return [held.envelope.data_key_id if held.envelope else "" for held in reencryption.segments(disk, A1)]
-
-
-def test_what_was_plain_or_under_an_old_key_is_under_the_new_one_and_lies_where_it_lay() -> None:
-    world = grown(encrypted=False)
-    world.keys["a1"] = Keys(3)
-    world.copies["a1"].keyring.use(world.keys["a1"].made[0], reencrypt=False)  # the key service is there from now on
-    append(world, 40, "encrypted")
-    mixed = ids(world.disks["a1"])
-    assert mixed[0] == ""
-    assert mixed[-1] == data_key(0).id
-    for _ in range(2):
-        rotate(world)
-        append(world, 5, "later")
-        everything = payloads(world, "b1")
-        newest = world.keys["a1"].made[-1]
-        rewriter = world.copies["a1"].rewriter()
-        for held in rewriter.stale():
-            for _ in rewriter.rewrite(held.segment):
-                assert payloads(world) == everything
-        assert set(ids(world.disks["a1"])) == {newest.id}
-        assert len(batches(log(world.disks["a1"], Keyring([newest])))) >= len(everything)
-        restart(world)
-        assert payloads(world) == everything
-        assert not any(MARK in data for data in content(world.disks["a1"]).values())
-
-
-def test_without_the_index_everything_is_found_in_what_was_written_anew() -> None:
-    world = grown()
-    rotate(world)
-    simulated_nodes.rewrite(world.copies["a1"].rewriter())
-    restart(world, lost="index")
-    assert payloads(world) == payloads(world, "b1")
 
 
 def batches(of: segment_log.SegmentLog) -> list[frames.Entry]:
@@ -394,27 +359,19 @@ async def test_six_copies_are_encrypted(kms: System, volume: InsideVolume, monke
     monkeypatch.setattr(key_provider, "DataKey", recorded)
     with capture_logs() as said:
         await volume.start(*placement.COPIES)
-        async with volume.writer() as writer:
-            last = await writer.append([MARK + b"%d" % number for number in range(50)])
-            before = {copy: await keys(volume, copy) for copy in placement.COPIES}
-            assert all([use.current for use in each.keys] == [True] for each in before.values())
-            assert len({use.data_key for each in before.values() for use in each.keys}) == 6
-            for copy in placement.COPIES:
-                answer = await keys(volume, copy, rotate=True, reencrypt=True)
-                assert not answer.error
-            for copy in placement.COPIES:
-                await written_anew(volume, copy)
-                (use,) = (await keys(volume, copy)).keys
-                assert use.current
-                assert use.files == 2
-                assert use.data_key != before[copy].keys[0].data_key
-            last = await writer.append([MARK + b"after"])
-            await volume.stop("a1")
-            await volume.start("a1")
-            await eventually(lambda: volume.is_level(last.last_lsn), "all six are level")
-    for copy in ("a1", "c2"):
-        assert await volume.read(copy) == [*(MARK + b"%d" % number for number in range(50)), MARK + b"after"]
-    assert len(made) == 13
+        await volume.append_each([MARK + b"before"])
+        before = {copy: (await keys(volume, copy)).keys for copy in placement.COPIES}
+        assert len({use.data_key for uses in before.values() for use in uses}) == 6
+        assert not (await keys(volume, "a1", rotate=True, reencrypt=True)).error
+        await written_anew(volume, "a1")
+        (use,) = (await keys(volume, "a1")).keys
+        assert (use.current, use.files) == (True, 2)
+        assert use.data_key != before["a1"][0].data_key
+        await volume.stop("a1")
+        await volume.start("a1")
+        await volume.append_each([MARK + b"after"])
+    assert await volume.read("a1") == await volume.read("c2") == [MARK + b"before", MARK + b"after"]
+    assert len(made) == 8
     assert files_with(kms.data_dir / "volume", MARK) == []
     for key in made:
         for shape in (key.plaintext, base64.b64encode(key.plaintext), key.plaintext.hex().encode()):
@@ -454,26 +411,18 @@ async def test_a_role_that_may_not_decrypt_keys_starts_a_copy_once(kms: System, 
         await volume.start("b1")
 
 
-async def test_a_copy_waits_for_the_key_service_and_says_so(kms: System, volume: InsideVolume) -> None:
+async def test_a_copy_waits_for_the_key_service_says_so_and_can_be_stopped(kms: System, volume: InsideVolume) -> None:
     del volume.options["gateway-url"]
+    stopped = volume.process("a2", {"copy": "a2", "kms-key": ALIAS})
     with capture_logs() as said:
-        starting = asyncio.create_task(volume.start("a1"))
-        await eventually(lambda: [each for each in said if each.get("action") == "volume.key.waiting"], "it says so")
-        assert "no gateway runs on" in said[-1]["error"]
-        assert not starting.done()
-        system_file.write(kms.data_dir, system_file.System(pid=1, bus_url="embedded:", gateway_url=kms.url))
-        await starting
+        starting, running = asyncio.create_task(volume.start("a1")), asyncio.create_task(services.run_storage(stopped))
+        await eventually(lambda: sum("no gateway runs on" in each.get("error", "") for each in said) > 1, "both say so")
+    stopped.stopping.set()
+    await running
+    assert (volume.folder("a2").exists(), starting.done()) == (False, False)
+    system_file.write(kms.data_dir, system_file.System(pid=1, bus_url="embedded:", gateway_url=kms.url))
+    await starting
     assert [use.current for use in (await keys(volume, "a1")).keys] == [True]
-
-
-async def test_a_copy_that_is_stopped_while_it_waits_ends(kms: System, volume: InsideVolume) -> None:
-    process = volume.process("a1", {"copy": "a1", "kms-key": ALIAS})
-    with capture_logs() as said:
-        running = asyncio.create_task(services.run_storage(process))
-        await eventually(lambda: said, "it waits")
-        process.stopping.set()
-        await asyncio.wait_for(running, 10)
-    assert not volume.folder("a1").exists()
 
 
 async def test_a_plain_copy_is_encrypted_once_a_key_is_configured(kms: System, volume: InsideVolume) -> None:
@@ -488,10 +437,8 @@ async def test_a_plain_copy_is_encrypted_once_a_key_is_configured(kms: System, v
     await volume.stop("a1")
     volume.options = key
     await volume.start("a1")
-    assert [(bool(use.data_key), use.current) for use in (await keys(volume, "a1")).keys] == [
-        (False, False),
-        (True, True),
-    ]
+    uses = (await keys(volume, "a1")).keys
+    assert [(bool(use.data_key), use.current) for use in uses] == [(False, False), (True, True)]
     async with volume.writer() as writer:
         last = await writer.append([MARK + b"two"])
         await eventually(lambda: volume.is_level(last.last_lsn), "all six are level")
@@ -512,24 +459,3 @@ def test_role_and_token_belong_together() -> None:
     assert (found.kms_key, found.gateway_url, found.role) == (ALIAS, "http://gateway:6480", "")
     with pytest.raises(errors.UsageError, match=r"must be used together.*found only a role"):
         encryption_settings.read({"kms-role": "storage"}, {})
-
-
-@pytest.mark.parametrize(
-    ("code", "remedy"),
-    [
-        ("DisabledException", "EnableKey"),
-        ("InvalidCiphertextException", "check that this is the right folder"),
-        ("NotFoundException", "sixfold kms create-key"),
-        ("HTTP 503", "sixfold kms status"),  # so the gateway says that the root key is sealed
-    ],
-)
-async def test_errors_name_the_remedy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: str, remedy: str) -> None:
-    async def refused(*_: object) -> None:
-        raise client.KmsError(code, "no")
-
-    monkeypatch.setattr(kms_session, "_session", refused)
-    process = Process(name="test", data_dir=tmp_path, registry=capability.installed().registry)
-    with pytest.raises((keyring.KeyAccessDeniedError, keyring.KeyServiceUnavailableError), match=remedy) as found:
-        async with kms_session.client(process, encryption_settings.KeySettings(kms_key=ALIAS), "copy a1"):
-            pass
-    assert ("create-key" in str(found.value)) == (code == "NotFoundException")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import random
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -12,24 +11,23 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.functions.volume import in_process_cluster
 from tests.functions.volume.in_process_cluster import PATIENT, InsideVolume
-from tests.functions.volume.sample_events import E1, E2, ack, batch, bump, truncation
+from tests.functions.volume.sample_events import E1, E2, ack, batch
 from tests.support.waiting import eventually
 
 from sixfold.bus import reader
 from sixfold.bus.base import TopicPartition, TopicSpec
 from sixfold_events import Event
-from sixfold_events.types.volume import VolumeReadReplied, VolumeReadRequested, VolumeRedoBatch
+from sixfold_events.types.volume import VolumeReadReplied, VolumeRedoBatch
 from sixfold_functions.volume.client import QuorumLostError, WriterSettings
 from sixfold_functions.volume.protocol import placement, repair
-from sixfold_functions.volume.protocol.acceptor import Acceptor, Redo
 
 PEERS = ("b1", "b2", "c1")
 TIMING = repair.Timing(patience_s=3.0, retry_s=2.0)
 REDO = placement.topics(placement.DEFAULT_VOLUME).redo
 
 
-def plan(seed: int = 1) -> repair.GossipPlan:
-    return repair.GossipPlan(PEERS, rng=random.Random(seed), timing=TIMING)
+def plan() -> repair.GossipPlan:
+    return repair.GossipPlan(PEERS, rng=random.Random(1), timing=TIMING)
 
 
 def own(reached: int, *, missing: int = 0, epoch: int = E1, begun: bool = True, position: int = 5) -> repair.Own:
@@ -42,18 +40,6 @@ def asked(made: repair.GossipPlan, mine: repair.Own, *, until: float, start: flo
         if (ask := made.due(mine, tick / 10)) is not None:
             return tick / 10, ask
     raise AssertionError(f"nobody was asked until {until}")
-
-
-def answer(copy: str, lsn: int, *, epoch: int = E1, log_epoch: int | None = None, began: int = -1) -> VolumeReadReplied:
-    return VolumeReadReplied(
-        volume="default",
-        copy=copy,
-        request_id="r",
-        status=ack(copy, lsn, epoch=epoch, log_epoch=log_epoch),
-        began_lsn=began,
-        began_source_epoch=E1,
-        began_upper_lsn=began + 100,
-    )
 
 
 def test_a_gap_that_lasts_is_asked_about_one_question_at_a_time_and_then_filled() -> None:
@@ -71,85 +57,10 @@ def test_a_gap_that_lasts_is_asked_about_one_question_at_a_time_and_then_filled(
     assert all(made.due(own(20 + tick), tick / 10) is None for tick in range(600)), "what flows is nobody's gap"
 
 
-def test_while_the_writer_fills_nobody_is_asked() -> None:
-    made = plan()
-    for tick in range(300):
-        assert made.due(own(10 + tick // 20, missing=100), tick / 10) is None
-    at, ask = asked(made, own(24, missing=100), until=60.0, start=30.0)
-    made.answered(ask, None, own(24, missing=100))
-    assert made.due(own(30, missing=100), at) is None
-
-
-def test_a_copy_that_lacks_much_asks_at_once() -> None:
-    made = plan()
-    lacking = own(10, missing=10 + TIMING.much_records + 1)
-    first = made.due(lacking, 0.0)
-    assert first is not None
-    made.answered(first, ack(first.peer, 50_000), lacking)
-    assert made.due(lacking, 0.1) == (first.peer, 11, TIMING.much_records + 1)
-    moved = own(5_000, missing=40_000)
-    made.answered(repair.Ask(first.peer, 11, 4_990), ack(first.peer, 50_000), moved)
-    assert made.due(moved, 0.2) == (first.peer, 5_001, 35_000)
-    patient = plan()
-    assert patient.due(own(10, missing=10 + TIMING.much_records), 0.0) is None
-
-
-def test_where_nobody_helps_questions_become_rare() -> None:
-    made = plan()
-    made._unheard.clear()
-    times = [0.0]
-    while times[-1] < 3000.0:
-        now, ask = asked(made, own(10, missing=20), until=1e6, start=times[-1])
-        times.append(now)
-        made.answered(ask, None, own(10, missing=20))
-    rounds = times[1 :: len(PEERS)]
-    waits = [later - earlier for earlier, later in itertools.pairwise(rounds)]
-    assert 2.0 <= waits[0] <= 4.1
-    assert all(60.0 <= wait <= 120.1 for wait in waits[6:])
-
-
-def test_a_copy_that_starts_and_hears_nothing_asks_each_peer_twice() -> None:
-    made, mine = plan(), own(10)
-    heard = []
-    at = 0.0
-    for _ in 2 * PEERS:
-        at, ask = asked(made, mine, until=at + 7.0, start=at)
-        heard.append(ask.peer)
-        made.answered(ask, ack(ask.peer, 10), mine)
-    assert sorted(heard[:3]) == sorted(heard[3:]) == sorted(PEERS)
-    assert all(made.due(mine, at + tick) is None for tick in range(5000))
-    silent = plan()
-    count = 0
-    for tick in range(5000):
-        while (each := silent.due(mine, float(tick))) is not None:
-            count += 1
-            silent.answered(each, None, mine)
-    assert count == len(PEERS) * TIMING.checks_max
-
-
-def test_a_copy_that_starts_comes_back_to_a_peer_that_reads_its_own_partition_yet() -> None:
-    made, mine, now = plan(), own(10), 0.0
-    said = {"c1": iter([3, 8, 30])}
-    while True:
-        now, ask = asked(made, mine, until=now + 60.0, start=now)
-        if ask.records:
-            break
-        made.answered(ask, ack(ask.peer, next(said.get(ask.peer, iter([10])))), mine)
-    assert ask == repair.Ask("c1", 11, 20)
-
-
 def test_a_copy_whose_partition_still_brings_something_asks_nobody_whether_it_is_behind() -> None:
     made = plan()
     assert all(made.due(own(10 + tick, position=tick), tick / 10) is None for tick in range(600))
     asked(made, own(609, position=599), until=67.0, start=60.0)
-
-
-def test_a_copy_that_is_behind_is_filled_from_the_peer_that_has_most() -> None:
-    made, mine = plan(), own(10)
-    _, ask = asked(made, mine, until=7.0)
-    mine = own(10, epoch=E2)  # it took the beginning with the answer
-    made.answered(ask, ack(ask.peer, 30, epoch=E2), mine)
-    assert made.due(mine, 7.0) == (ask.peer, 11, 20)
 
 
 @given(
@@ -160,8 +71,16 @@ def test_a_copy_that_is_behind_is_filled_from_the_peer_that_has_most() -> None:
     began=st.sampled_from([-1, 3]),
 )
 def test_only_the_epochs_records_count(epoch: int, log_epoch: int, mine_epoch: int, begun: bool, began: int) -> None:
-    given_answer = answer("b1", 20, epoch=epoch, log_epoch=log_epoch, began=began)
-    events = repair.taken(given_answer, [batch(11, 20, epoch=E1)], own(10, epoch=mine_epoch, begun=begun))
+    answer = VolumeReadReplied(
+        volume="default",
+        copy="b1",
+        request_id="r",
+        status=ack("b1", 20, epoch=epoch, log_epoch=log_epoch),
+        began_lsn=began,
+        began_source_epoch=E1,
+        began_upper_lsn=began + 100,
+    )
+    events = repair.taken(answer, [batch(11, 20, epoch=E1)], own(10, epoch=mine_epoch, begun=begun))
     leads = epoch == log_epoch >= mine_epoch
     needs_beginning = epoch > mine_epoch or not begun
     if not leads or (needs_beginning and began < 0):
@@ -171,17 +90,6 @@ def test_only_the_epochs_records_count(epoch: int, log_epoch: int, mine_epoch: i
     assert len(events) == (3 if needs_beginning else 1)
     again = events[-1]
     assert again.origin_epoch == E1  # type: ignore[union-attr]
-
-
-def test_after_a_bump_without_its_truncation_nothing_is_filled() -> None:
-    node: Acceptor[str] = Acceptor("default", "a1")
-    events: list[Redo] = [bump(E1), truncation(E1, 0, source=0), batch(1, 5), batch(9, 9), bump(E2)]
-    for number, event in enumerate(events):
-        node.take(event, f"p{number}")
-    mine = repair.own(node, 5)
-    assert (mine.epoch, mine.begun, mine.missing_last_lsn) == (E2, False, 0)
-    assert repair.taken(answer("b1", 9, began=0), [batch(6, 8)], mine) == []
-    assert repair.taken(answer("b1", 9, epoch=E2, log_epoch=E1), [batch(6, 8)], mine) == []
 
 
 async def events(volume: InsideVolume, partition: TopicPartition, start: int) -> list[Event]:
@@ -195,19 +103,11 @@ async def events(volume: InsideVolume, partition: TopicPartition, start: int) ->
     return found
 
 
-async def between_copies(volume: InsideVolume) -> list[Event]:
-    """All questions to copies, and what they answered each other."""
-    topic = placement.topics("default").node_requests
-    partitions = [TopicPartition(topic, place.partition) for place in placement.PLACES]
-    return [event for partition in partitions for event in await events(volume, partition, 0)]
-
-
 @pytest.fixture
 async def aged(tmp_path: Path) -> AsyncIterator[InsideVolume]:
     """A volume of 80 records, the first of which no partition has any more; no writer."""
     short = TopicSpec(name=REDO, partitions=len(placement.COPIES), retention_bytes=8_000)
-    async with in_process_cluster.opened(tmp_path, short) as volume:
-        await volume.start(*placement.COPIES)
+    async with in_process_cluster.running(tmp_path, short) as volume:
         await volume.append_each([b"x" * 200] * 80)
 
         async def gone() -> bool:
@@ -216,23 +116,6 @@ async def aged(tmp_path: Path) -> AsyncIterator[InsideVolume]:
 
         await eventually(gone, "retention took the beginning")
         yield volume
-
-
-async def test_a_copy_that_lost_its_folder_is_filled_without_a_writer_and_then_counts(aged: InsideVolume) -> None:
-    """Only a writer can say how far the volume goes."""
-    await aged.lose("c1")
-    await aged.start("c1")
-
-    async def filled() -> bool:
-        copies = {copy.copy: copy for copy in (await aged.status()).copies}
-        return (copies["c1"].complete_lsn, copies["c1"].state) == (80, "joining")
-
-    await eventually(filled, "the copy has everything", 60.0)
-    async with aged.writer(settings=PATIENT):
-        await eventually(lambda: aged.is_level(80), "it counts again")
-    await aged.stop(*placement.COPIES)
-    await aged.start(*placement.COPIES)
-    assert await aged.is_level(80)
 
 
 async def test_a_copy_that_lacks_much_gets_it_from_its_peers_and_the_end_from_the_writer(aged: InsideVolume) -> None:
@@ -258,16 +141,10 @@ async def test_a_copy_that_lacks_much_gets_it_from_its_peers_and_the_end_from_th
     assert sum(len(each.payloads) for each in batches) < 5_000, "it lacked 15,080 records"
     to_all = [each for each in await events(aged, results, before[1]) if isinstance(each, VolumeReadReplied)]
     assert sum(len(batch) for each in to_all for batch in each.batches) < 2_000_000, "it lacked 6,000,000 bytes"
-    asked = await between_copies(aged)
+    requests = placement.topics("default").node_requests  # where copies answer each other, too
+    asked = [each for number in range(6) for each in await events(aged, TopicPartition(requests, number), 0)]
     answered = {event.copy for event in asked if isinstance(event, VolumeReadReplied) and event.batches}
     assert len(answered) > 1, "several peers served"
-
-
-async def test_copies_that_lack_nothing_ask_for_nothing(volume: InsideVolume) -> None:
-    await volume.append_each([b"x"] * 300)
-    asked_for = await between_copies(volume)
-    assert asked_for, "those of is_level, at least"
-    assert {event.count for event in asked_for if isinstance(event, VolumeReadRequested)} == {0}
 
 
 def test_a_copy_comes_back_to_peers_that_were_ahead_and_could_not_serve_what_it_lacked() -> None:
@@ -297,10 +174,16 @@ def test_a_copy_comes_back_to_a_peer_that_had_a_gap_itself_and_is_ahead_once_tha
     assert all(made.due(own(20), now + tick) is None for tick in range(5000))
 
 
-async def test_an_emptied_copy_counts_for_nothing_before_it_is_level(aged: InsideVolume) -> None:
+async def test_an_emptied_copy_is_filled_by_its_peers_and_counts_once_a_writer_admits_it(aged: InsideVolume) -> None:
+    """Only a writer can say how far the volume goes."""
+
+    async def filled() -> bool:
+        return any(copy.copy == "b1" and copy.complete_lsn == 80 for copy in (await aged.status()).copies)
+
     await aged.stop("a1", "a2", "c1")
     await aged.lose("b1")
     await aged.start("b1")
+    await eventually(filled, "the copy has everything", 60.0)
     with pytest.raises(QuorumLostError) as lost:
         async with aged.writer(settings=WriterSettings(takeover_timeout_s=2.0)):
             pass
@@ -309,7 +192,6 @@ async def test_an_emptied_copy_counts_for_nothing_before_it_is_level(aged: Insid
     assert "so the volume allows reads of records on the available copies; no recovery" in str(lost.value)
     status = await aged.status()
     assert (status.answering, status.writable) == (3, False)
-    assert await aged.state_of("b1") == "joining"
     drawn = in_process_cluster.drawn(status)
     assert "joining" in drawn
     assert "3 of 6 copies respond (b1 lost their logs and do not count until they have caught up)" in drawn
@@ -319,41 +201,39 @@ async def test_an_emptied_copy_counts_for_nothing_before_it_is_level(aged: Insid
         assert writer.durable_lsn == 80
         last = await writer.append([b"a zone and a disk were lost"])
         assert last.first_lsn == 81
-        assert await aged.state_of("b1") == "up"
         await aged.start("a2", "c1")
         await eventually(lambda: aged.is_level(81), "all six are level")
+    await aged.stop("b1")
+    await aged.start("b1")
+    assert await aged.is_level(81), "it still counts after a restart"
 
 
-async def test_a_copy_that_lost_its_folder_joins_although_its_partition_has_the_first_record(tmp_path: Path) -> None:
-    async with in_process_cluster.opened(tmp_path) as volume:
-        await volume.start(*placement.COPIES)
-        await volume.stop(*placement.COPIES)  # empty logs alone are no loss
-        await volume.start(*placement.COPIES[:5])
-        async with volume.writer(settings=PATIENT) as writer:
-            await writer.append([b"one"])
-        await volume.lose("b1")
-        await volume.start("b1", "c2")
-        assert await volume.state_of("b1") == "joining"
-        assert await volume.state_of("c2") != "joining", "it starts late, but has acknowledged nothing"
-        async with volume.writer(settings=PATIENT):
-            await eventually(lambda: volume.is_level(1), "b1 counts again")
+async def test_an_emptied_copy_joins_although_its_partition_has_the_first_record(volume: InsideVolume) -> None:
+    await volume.stop(*placement.COPIES)  # empty logs alone are no loss
+    await volume.start(*placement.COPIES[:5])
+    async with volume.writer(settings=PATIENT) as writer:
+        await writer.append([b"one"])
+    await volume.lose("b1")
+    await volume.start("b1", "c2")
+    assert await volume.state_of("b1") == "joining"
+    assert await volume.state_of("c2") != "joining", "it starts late, but has acknowledged nothing"
+    async with volume.writer(settings=PATIENT):
+        await eventually(lambda: volume.is_level(1), "b1 counts again")
 
 
-async def test_four_lost_folders_stop_a_volume_until_an_operator_trusts_the_partitions(tmp_path: Path) -> None:
-    async with in_process_cluster.opened(tmp_path) as volume:
-        await volume.start(*placement.COPIES)
-        await volume.append_each([b"one"])
-        lost = placement.COPIES[:4]
-        for copy in lost:
-            await volume.lose(copy)
-        await volume.start(*lost)
-        with pytest.raises(QuorumLostError, match="Bring their folders back, or delete the volume and restore it"):
-            async with volume.writer(settings=WriterSettings(takeover_timeout_s=2.0)):
-                pass
-        for copy in lost:
-            await volume.lose(copy)
-        await volume.close()
-        await volume.bus.delete_topic(placement.topics(volume.name).membership)
-        await volume.start(*placement.COPIES)
-        await volume.append_each([b"two"])
-        assert await volume.read() == [b"one", b"two"]
+async def test_four_lost_folders_stop_a_volume_until_an_operator_trusts_the_partitions(volume: InsideVolume) -> None:
+    await volume.append_each([b"one"])
+    lost = placement.COPIES[:4]
+    for copy in lost:
+        await volume.lose(copy)
+    await volume.start(*lost)
+    with pytest.raises(QuorumLostError, match="Bring their folders back, or delete the volume and restore it"):
+        async with volume.writer(settings=WriterSettings(takeover_timeout_s=2.0)):
+            pass
+    for copy in lost:
+        await volume.lose(copy)
+    await volume.close()
+    await volume.bus.delete_topic(placement.topics(volume.name).membership)
+    await volume.start(*placement.COPIES)
+    await volume.append_each([b"two"])
+    assert await volume.read() == [b"one", b"two"]

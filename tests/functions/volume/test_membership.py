@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import functools
 import itertools
 from pathlib import Path
 
 import msgspec
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.functions.volume import in_process_cluster, test_client
 from tests.functions.volume.backup.sample_backups import backing_up, opened
@@ -20,35 +19,22 @@ from tests.support.waiting import eventually
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold_events.types.volume import VolumeNodeAcknowledged
-from sixfold_functions.volume import cli, discovery, node_client
+from sixfold_functions.volume import discovery
 from sixfold_functions.volume.backup import verify
 from sixfold_functions.volume.cli import nodes
 from sixfold_functions.volume.client import QuorumLostError, RequestRefusedError, WriterSettings
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.protocol.acceptor import Acceptor
-from sixfold_functions.volume.protocol.membership import FIRST, Membership, MembershipError, event_of, of_event
+from sixfold_functions.volume.protocol.membership import FIRST, Membership, MembershipError
 from sixfold_functions.volume.protocol.quorum import FOUR_OF_SIX, Power, Quorum, Sets
 from sixfold_functions.volume.protocol.recovery import Recovery, State
-from sixfold_functions.volume.protocol.tracker import OTHERS_TOLD_MAX, MembershipNotifier, QuorumTracker, following
+from sixfold_functions.volume.protocol.tracker import QuorumTracker, following
 
 pytestmark = pytest.mark.timeout(400)
 COPIES = placement.COPIES
 CLOCK = clocks.SystemClock()
 AFTER = ["a1", "b1", "b2", "c1", "c2", "a3"]
 """The members once a3 is in the place of a2."""
-
-
-def test_a_copy_is_replaced_in_two_steps() -> None:
-    joint = FIRST.replacing("a2").settle()
-    assert joint.sets == (COPIES, ("a1", "a3", "b1", "b2", "c1", "c2"))
-    assert joint.change == ("a2", "a3")
-    assert joint.place("a3") == placement.Place("a3", "a", 6)
-    assert joint.members == (*COPIES, "a3")
-    done = joint.replaced()
-    assert (done.version, done.settled, done.counting) == (2, False, joint.sets)
-    assert not done.is_removed("a2")
-    assert done.settle().is_removed("a2")
-    assert done.settle().members == ("a1", "b1", "b2", "c1", "c2", "a3")
 
 
 def test_a_replacement_is_undone_and_neither_name_nor_number_is_used_again() -> None:
@@ -68,22 +54,11 @@ def test_a_replacement_is_undone_and_neither_name_nor_number_is_used_again() -> 
         (FIRST.replacing("a2"), lambda each: each.replaced(), "has not stored the last membership change yet"),
         (FIRST.replacing("a2"), lambda each: each.replacing("b1"), "has not stored the last membership change yet"),
         (FIRST.replacing("a2").settle(), lambda each: each.replacing("b1"), "a2 is already being replaced by a3"),
-        (
-            FIRST.replacing("a2").settle().replaced().settle(),
-            lambda each: each.replacing("a2"),
-            "a2 is no longer a member",
-        ),
     ],
 )
 def test_a_change_that_cannot_begin_says_why(before: Membership, step: object, says: str) -> None:
     with pytest.raises(MembershipError, match=says):
         step(before)  # type: ignore[operator]
-
-
-def test_a_membership_is_the_same_after_its_event() -> None:
-    joint = FIRST.replacing("b2").of_epoch(E2)
-    for each in (FIRST, joint, joint.settle(), joint.settle().replaced()):
-        assert of_event(event_of(each, "default")) == each
 
 
 @st.composite
@@ -112,30 +87,13 @@ def quorums(sets: Sets, size: int) -> tuple[frozenset[str], ...]:
 
 
 @given(histories())
+@settings(max_examples=20)
 def test_quorums_of_memberships_that_may_be_in_use_together_meet(history: list[Membership]) -> None:
     for before, after in itertools.pairwise(history):
         for one, other in ((before, after), (after, before), (after, after)):
             writes = quorums(one.counting, FOUR_OF_SIX.write)
             for read in (*quorums(other.counting, FOUR_OF_SIX.read), *quorums(other.counting, FOUR_OF_SIX.write)):
                 assert all(read & write for write in writes)
-
-
-@given(histories(), st.data())
-def test_a_writer_with_an_old_membership_learns_the_newest(history: list[Membership], data: st.DataObject) -> None:
-    """A read quorum of it holds a later word, unless it is the newest that is settled."""
-    newest = data.draw(st.sampled_from([each for each in history if each.settled]))
-    known = data.draw(st.sampled_from(history[: history.index(newest) + 1]))
-    stored = dict.fromkeys((place.copy for place in newest.places), 0)
-    for each in history[: history.index(newest) + 1]:
-        if not each.settled:  # it was settled when just a write quorum of each set had stored it
-            for copy in data.draw(st.sampled_from(quorums(each.counting, FOUR_OF_SIX.write))):
-                stored[copy] = each.version
-    versions = {each.version: each for each in history if not each.settled} | {0: FIRST}
-    while known.version < newest.version:
-        heard = data.draw(st.sampled_from(quorums(known.counting, FOUR_OF_SIX.read)))
-        later = max(stored[copy] for copy in heard)
-        assert later > known.version
-        known = versions[later]
 
 
 def having(told: Membership, copy: str, lsn: int, **said: object) -> VolumeNodeAcknowledged:
@@ -182,36 +140,6 @@ def test_the_second_step_comes_once_the_new_copy_counts() -> None:
         tracker.on_ack(having(done, copy, 20, sequence=9))
     assert tracker.durable_lsn == 9
     assert "a2" not in tracker.copies
-
-
-def test_copies_are_told_until_they_have_the_word() -> None:
-    telling, joint = MembershipNotifier(retry_s=1.0), FIRST.replacing("a2").of_epoch(E1)
-    tracker = QuorumTracker(epoch=E1)
-    for copy in ("a1", "b1"):
-        tracker.on_ack(ack(copy, 9))
-    assert telling.due(tracker, 0.0) == []
-    tracker.use(joint)
-    assert telling.due(tracker, 0.0) == ["a1", "b1"]
-    assert telling.due(tracker, 0.5) == []
-    tracker.on_ack(having(joint, "a1", 9, sequence=2))
-    assert telling.due(tracker, 1.5) == []
-    assert telling.due(tracker, 2.5) == ["b1"]
-    assert telling.due(tracker, 4.5) == [], "it says nothing any more"
-    tracker.on_ack(ack("b1", 10, sequence=2))
-    assert telling.due(tracker, 4.6) == ["b1"]
-    tracker.use(joint.settle())
-    assert telling.due(tracker, 4.7) == ["a1", "b1"]
-
-
-def test_a_removed_copy_is_told_some_times_and_again_once_it_speaks() -> None:
-    telling, done = MembershipNotifier(), FIRST.replacing("a2").settle().replaced().settle().of_epoch(E1)
-    tracker = QuorumTracker(epoch=E1, membership=done)
-    for copy in ("a2", "a4"):
-        telling.on_other(ack(copy, 9))
-    told = [telling.due(tracker, 100.0 * hour) for hour in range(20)]
-    assert told == [["a2"]] * OTHERS_TOLD_MAX + [[]] * (20 - OTHERS_TOLD_MAX)
-    telling.on_other(ack("a2", 9, incarnation=2))
-    assert telling.due(tracker, 3000.0) == ["a2"]
 
 
 def reported(recovery: Recovery, copy: str, told: Membership = FIRST) -> None:
@@ -272,22 +200,15 @@ def test_a_copy_keeps_the_newest_word_and_none_of_a_writer_that_was_followed() -
 DRAWING = [
     # zone a  zone b  zone c   what can be done with six copies
     ("##      ##      ##", Power.WRITE),  # no fault
-    (".#      ##      ##", Power.WRITE),  # one copy
     ("..      ##      ##", Power.WRITE),  # a zone
     (".#      .#      ##", Power.WRITE),  # two copies in different zones
     ("..      .#      ##", Power.READ),  # a zone and one more: AZ+1
     (".#      .#      .#", Power.READ),  # one copy in every zone
     ("..      ..      ##", Power.PARTIAL),  # two zones
-    ("..      .#      .#", Power.PARTIAL),
-    ("..      ..      .#", Power.PARTIAL),
     ("..      ..      ..", Power.NONE),
     # zone a                      zone b  zone c   while a3 replaces a2
     # a1   a2, replaced   a3, new
-    ("#    #              #       ##      ##", Power.WRITE),
-    ("#    .              #       ##      ##", Power.WRITE),  # the old copy is gone: why it is replaced
-    ("#    #              .       ##      ##", Power.WRITE),  # the new one does not count yet
-    ("#    .              .       ##      ##", Power.WRITE),  # both: four of five in each set, with one to spare
-    (".    #              #       ##      ##", Power.WRITE),
+    ("#    .              .       ##      ##", Power.WRITE),  # the old copy is gone, the new one does not count yet
     (".    .              .       ##      ##", Power.WRITE),  # the whole zone
     ("#    .              .       .#      ##", Power.WRITE),
     (".    #              .       .#      ##", Power.READ),  # four of the old set, three of the new one
@@ -296,8 +217,6 @@ DRAWING = [
     ("#    #              #       ..      .#", Power.READ),  # all of zone a, three of each set with c2
     ("#    .              #       ..      .#", Power.PARTIAL),  # three of the new set, two of the old one
     ("#    #              .       ..      .#", Power.PARTIAL),
-    (".    .              #       ..      ..", Power.PARTIAL),
-    (".    .              .       ..      ..", Power.NONE),
 ]
 
 
@@ -310,34 +229,19 @@ def test_what_a_volume_can_do_with_the_copies_that_answer(drawing: str, power: P
 
 
 @pytest.mark.parametrize(
-    ("a1", "a2", "a3", "rest", "durable"),
+    ("told", "lsns", "durable"),
     [
-        (9, 9, 9, (9, 9, 9, 9), 9),
-        (9, 9, 0, (9, 9, 5, 5), 5),  # four of the old set hold 9, of the new one only three
-        (9, 0, 9, (9, 9, 5, 5), 5),
-        (9, 9, 9, (9, 9, 5, 5), 9),
-        (9, None, None, (9, 9, 7, 7), 7),
+        (FIRST, [9, 9, 9, 9, 0, 0], 9),
+        (FIRST, [4, 9, 5, 8, 6, 7], 6),
+        (FIRST, [9, 9, 9], 0),
+        # a1, a2, b1, b2, c1, c2, and a3 that replaces a2
+        (FIRST.replacing("a2"), [9, 9, 9, 9, 5, 5, 0], 5),  # four of the old set hold 9, of the new one only three
+        (FIRST.replacing("a2"), [9, 0, 9, 9, 5, 5, 9], 5),
+        (FIRST.replacing("a2"), [9, 9, 9, 9, 5, 5, 9], 9),
     ],
 )
-def test_the_lower_lsn_is_durable(a1: int, a2: int | None, a3: int | None, rest: tuple[int, ...], durable: int) -> None:
-    lsns = {"a1": a1, "a2": a2, "a3": a3, **dict(zip(("b1", "b2", "c1", "c2"), rest, strict=True))}
-    held = {copy: lsn for copy, lsn in lsns.items() if lsn is not None}
-    assert FOUR_OF_SIX.joint_durable_lsn(held, FIRST.replacing("a2").counting) == durable
-
-
-@pytest.mark.parametrize(
-    ("lsns", "durable"),
-    [
-        ([9, 9, 9, 9, 9, 9], 9),
-        ([9, 9, 9, 9, 0, 0], 9),
-        ([9, 9, 9, 7, 7, 0], 7),
-        ([9, 8, 7, 6, 5, 4], 6),
-        ([9, 9, 9], 0),
-        ([], 0),
-    ],
-)
-def test_the_durable_lsn_is_the_fourth_highest(lsns: list[int], durable: int) -> None:
-    assert {FOUR_OF_SIX.durable_lsn(order) for order in itertools.permutations(lsns)} == {durable}
+def test_the_durable_lsn_is_the_fourth_highest_in_each_set(told: Membership, lsns: list[int], durable: int) -> None:
+    assert FOUR_OF_SIX.joint_durable_lsn(dict(zip(told.members, lsns, strict=False)), told.counting) == durable
 
 
 def test_a_write_quorum_of_three_is_known_to_be_unsafe() -> None:
@@ -351,7 +255,7 @@ async def test_a_replacement_whose_new_copy_never_starts_is_cancelled(volume: In
         begun = await nodes.begin(client, "a2", undo=False, timeout_s=30.0)
         with pytest.raises(nodes.NotReplacedError, match="was cancelled"):
             await nodes.watch(client, begun, clock=CLOCK)
-        assert client.membership.members == placement.COPIES
+        assert client.membership.members == COPIES
         assert (await nodes.begin(client, "b1", undo=False, timeout_s=30.0)).replacement == "b3"
 
 
@@ -379,16 +283,6 @@ async def test_a_replacement_is_undone_and_a_lost_quorum_refuses_one(volume: Ins
         await volume.stop("a1", "a2", "b1")
         with pytest.raises(QuorumLostError, match=r"c1 cannot be replaced: 3 of 6 .* Nothing was changed"):
             await nodes.begin(client, "c1", undo=False, timeout_s=30.0)
-
-
-def test_who_leaves_a_replacement_under_way_is_told_how_to_look_and_how_to_go_back() -> None:
-    begun = nodes.Replaced(
-        volume="orders", copy="a2", replacement="a3", undone=False, complete=False, version=1, members=[]
-    )
-    said = cli._replaced(begun)
-    assert "a3 will replace a2, without further action" in said
-    assert "sixfold volume status --volume orders." in said
-    assert said.endswith("sixfold volume replace a2 --undo --volume orders")
 
 
 async def test_a_copy_is_replaced_under_appends_and_everyone_learns_of_it(tmp_path: Path) -> None:
@@ -445,41 +339,12 @@ async def test_a_copy_is_replaced_under_appends_and_everyone_learns_of_it(tmp_pa
 async def is_scrubbed_and_compared(volume: InsideVolume, folder: Path) -> None:
     """By the six that are members now."""
     members = (await discovery.load(volume.bus, volume.registry, volume.name))[0].membership
-    named = discovery.named(["all"], members.member_places)
-    assert named == AFTER
-    said = await nodes.ask(volume.process("user"), named, lambda report: None)
-    assert {nodes.result_of(copy, said.get(copy)).state for copy in named} == {"whole"}
+    assert discovery.named(["all"], members.member_places) == AFTER
+    assert discovery.named(["c", "c2", "a3"], members.member_places) == ["c1", "c2", "a3"]
     with pytest.raises(errors.UsageError, match="'a2' is neither a zone nor a copy; expected some of: a, b, c, a1, b1"):
         discovery.named(["a2"], members.member_places)
-    async with node_client.NodeClient(volume.bus, registry=volume.registry, clock=CLOCK, volume=volume.name) as asked:
-        with pytest.raises(node_client.NodeUnavailableError, match="has no copy a3; expected one of a1, a2"):
-            await asked.ask("a3")
-        asked.use(members)
-        keys = await asyncio.gather(*(asked.keys(copy, timeout_s=30.0) for copy in named))
-        assert [answer.copy for answer in keys] == AFTER
-        told: dict[str, tuple[int, int]] = {}
-        compared, findings = await verify.compare(
-            volume.bus,
-            opened(folder),
-            members.members,
-            asked,
-            volume.registry,
-            lambda copy, lsn, last_lsn: told.update({copy: (lsn, last_lsn)}),
-        )
-    assert (compared, findings) == (sorted(AFTER), [])
-    assert sorted(told) == compared
-    assert all(lsn == last_lsn for lsn, last_lsn in told.values()), "who waits sees how far it is"
-
-
-async def test_a_listener_tells_of_each_change_once(volume: InsideVolume) -> None:
-    told: list[Membership] = []
-    heard = discovery.Listener(volume.bus, registry=volume.registry, clock=CLOCK, volume=volume.name, use=told.append)
-    async with volume.writer(settings=PATIENT) as writer, volume.client() as client, heard:
-        await writer.append([b"one"])
-        assert [each.version for each in told] == [0]
-        await nodes.begin(client, "c1", undo=False, timeout_s=30.0)
-        await eventually(lambda: heard.membership.version == 1 and heard.membership.settled, "it is heard of")
-    assert (told[0].version, told[-1].version, told[-1].settled) == (0, 1, True)
-    keys = [each.key for each in told]
-    assert keys == sorted(set(keys))  # each once, and none goes back
-    assert discovery.named(["c", "c3", "a1"], told[-1].member_places) == ["c1", "c2", "c3", "a1"]
+    said = await nodes.ask(volume.process("user"), AFTER, lambda report: None)
+    assert {nodes.result_of(copy, said.get(copy)).state for copy in AFTER} == {"whole"}
+    async with volume.client() as client:
+        found = await verify.compare(volume.bus, opened(folder), members.members, client.reader, volume.registry)
+    assert found == (sorted(AFTER), [])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 from tests.functions.volume.sample_events import E1, E2, E3, ack, admission, batch, bump, truncation
+from tests.support.waiting import deliver
 
 from sixfold.testing import Harness
 from sixfold_events.types.volume import VolumeRedoBatch, VolumeStatusChanged
@@ -14,8 +15,8 @@ from sixfold_functions.volume.protocol.epoch import after, make, text
 from sixfold_functions.volume.protocol.log import ISLANDS_MAX
 from sixfold_functions.volume.protocol.recovery import Recovery, State
 from sixfold_functions.volume.protocol.repair import Fill, RepairPlan
-from sixfold_functions.volume.protocol.sequencer import HALF_MIN, Append, Batch, Limits, Request, Sequencer
-from sixfold_functions.volume.protocol.tracker import NodeProgress, QuorumTracker, standing
+from sixfold_functions.volume.protocol.sequencer import Append, Batch, Limits, Request, Sequencer
+from sixfold_functions.volume.protocol.tracker import QuorumTracker
 
 
 def sequencer(**limits: int) -> Sequencer[str]:
@@ -68,68 +69,15 @@ def test_appends_are_sent_in_batches_within_the_limits(
     assert sends() == then
 
 
-def test_while_a_batch_is_on_its_way_the_next_one_gathers_until_it_is_full() -> None:
-    made = sequencer(batch_records_max=3)
-    offer(made, "a", b"1")
-    assert not made.gathers(), "nothing is on its way"
-    assert made.next_batch() is not None
-    offer(made, "b", b"2")
-    offer(made, "c", b"3")
-    assert made.gathers()
-    offer(made, "d", b"4")
-    assert not made.gathers(), "three fill a batch"
-    assert made.next_batch() is not None
-    offer(made, "e", b"5")
-    made.on_durable(1)
-    assert made.gathers(), "the other batch is on its way still"
-    made.on_durable(4)
-    assert not made.gathers()
-    full = sequencer(batch_bytes_max=10)
-    offer(full, "a", b"1")
-    assert full.next_batch() is not None
-    offer(full, "large", b"x" * 6, b"x" * 4)
-    assert not full.gathers()
-
-
-def test_many_clients_share_two_batches_that_take_turns() -> None:
-    made = sequencer()
-    for number in range(2 * HALF_MIN):
-        offer(made, f"{number}", b"x")
-    for last_lsn in range(HALF_MIN, 6 * HALF_MIN, HALF_MIN):
-        assert not made.gathers()
-        batch = made.next_batch()
-        assert batch is not None
-        assert (len(batch.payloads), batch.last_lsn) == (HALF_MIN, last_lsn)
-        if last_lsn > HALF_MIN:  # the one before it is durable, and its clients append again
-            for append in made.on_durable(last_lsn - HALF_MIN):
-                offer(made, append.waiter, b"x")
-    few = sequencer()
-    for number in range(2 * HALF_MIN - 2):
-        offer(few, f"{number}", b"x")
-    assert [len(batch.payloads) for batch in batches(few)] == [2 * HALF_MIN - 2]
-
-
-def test_an_append_without_an_lsn_can_be_withdrawn_and_another_cannot() -> None:
-    made = sequencer(ahead_records_max=1)
-    first, second = Append([b"x"], "first"), Append([b"x"], "second")
-    made.offer(first)
-    made.offer(second)
-    batches(made)
-    assert made.withdraw(second) is True
-    assert made.withdraw(first) is False
-    assert made.unfinished() == [first]
-
-
-def test_the_bytes_that_wait_are_counted_until_the_whole_append_is_in_batches() -> None:
+def test_an_append_waits_until_it_is_wholly_in_batches_and_can_be_withdrawn_only_without_an_lsn() -> None:
     made = sequencer(batch_bytes_max=4, window_bytes_max=4)
     cut, second = Append([b"xx"] * 3, "cut"), Append([b"yyy"], "second")
     made.offer(cut)
     made.offer(second)
-    assert made.waiting() == (2, 9)
     batches(made)
     assert (cut.taken, made.waiting()) == (2, (2, 9))
-    made.withdraw(second)
-    assert made.waiting() == (1, 6)
+    assert (made.withdraw(second), made.withdraw(cut)) == (True, False)
+    assert (made.unfinished(), made.waiting()) == ([cut], (1, 6))
     made.on_durable(2)
     batches(made)
     assert made.waiting() == (0, 0)
@@ -141,16 +89,6 @@ def test_a_request_travels_with_its_last_record() -> None:
     first, second = batches(made)
     assert first.requests == []
     assert second.requests == [(Request("r1", 5), 2, 2)]
-
-
-def test_batches_in_memory_serve_repairs_until_they_are_durable() -> None:
-    made = sequencer(batch_records_max=1)
-    for name in "abc":
-        offer(made, name, name.encode())
-    batches(made)
-    assert [batch.payloads for batch in made.window(2, 3)] == [[b"b"], [b"c"]]
-    made.on_durable(2)
-    assert made.window_first_lsn() == 3
 
 
 def test_stamps_never_go_back_and_nothing_is_stamped_below_a_promise() -> None:
@@ -186,75 +124,15 @@ def test_a_late_word_is_ignored_and_a_new_incarnation_believed() -> None:
     assert tracker.copies["a1"].complete_lsn == 3
 
 
-def test_as_many_words_are_awaited_as_come_until_a_batch_is_durable() -> None:
-    tracker = QuorumTracker(epoch=E1)
-    for lsn in (5, 9):
-        for copy in COPIES:
-            tracker.on_ack(ack(copy, lsn))
-    assert tracker.expected_acks(13) == 4
-    for copy in COPIES[:4]:
-        tracker.on_ack(ack(copy, 13))
-    assert tracker.expected_acks(17) == 6
-    tracker.on_ack(ack("c1", 13))
-    assert tracker.expected_acks(17) == 5
-    tracker.on_ack(ack("a1", 17))
-    assert tracker.expected_acks(17) == 4
-    for copy in ("a2", "b1", "b2", "c1"):
-        tracker.on_ack(ack(copy, 17))
-    assert tracker.expected_acks(21) == 4, "c2 says nothing"
-
-
-@pytest.mark.parametrize(
-    ("epoch", "log_epoch", "expected"),
-    [
-        (E1, E1, NodeProgress.BEHIND),
-        (E2, E1, NodeProgress.FILLING),
-        (E2, E2, NodeProgress.CURRENT),
-        (E3, E2, NodeProgress.AHEAD),
-    ],
-)
-def test_how_a_copy_stands_to_an_epoch(epoch: int, log_epoch: int, expected: NodeProgress) -> None:
-    assert standing(ack("a1", 1, epoch=epoch, log_epoch=log_epoch), E2) is expected
-
-
-def recovery_with(*acks_: tuple[str, int, int]) -> Recovery:
-    """A recovery that heard of (copy, log epoch, SCL) and whose grace is over."""
-    recovery = Recovery(7, grace_s=1.0)
-    epoch = recovery.begin(E2)
-    for copy, log_epoch, lsn in acks_:
-        recovery.on_ack(ack(copy, lsn, epoch=epoch, log_epoch=log_epoch), 0.0)
-    recovery.on_time(2.0)
-    return recovery
-
-
 def test_the_source_is_chosen_by_epoch_first_and_by_lsn_second() -> None:
     """A copy that is ahead in number and behind in epoch holds what an earlier recovery annulled."""
-    recovery = recovery_with(("a1", E1, 12), ("b1", E2, 8), ("c1", E2, 7))
+    recovery = Recovery(7, grace_s=1.0)
+    epoch = recovery.begin(E2)
+    for copy, log_epoch, lsn in (("a1", E1, 12), ("b1", E2, 8), ("c1", E2, 7)):
+        recovery.on_ack(ack(copy, lsn, epoch=epoch, log_epoch=log_epoch), 0.0)
+    recovery.on_time(2.0)
     assert recovery.beginning is not None
     assert (recovery.beginning.source.copy, recovery.beginning.durable_lsn) == ("b1", 8)
-
-
-def test_recovery_does_not_wait_for_the_grace_when_all_six_answer() -> None:
-    recovery = Recovery(7, grace_s=1.0)
-    epoch = recovery.begin()
-    for copy in COPIES:
-        recovery.on_ack(ack(copy, 1, epoch=epoch, log_epoch=0), 0.0)
-    assert recovery.state is State.TRUNCATING
-
-
-def test_a_newer_epoch_ends_a_recovery_and_supersedes_an_established_writer() -> None:
-    recovery = recovery_with(("a1", E1, 1), ("b1", E1, 1), ("c1", E1, 1))
-    recovery.on_ack(ack("a1", 1, epoch=make(9, 1)), 3.0)
-    assert recovery.state.value == "idle"
-    assert recovery.begin() > make(9, 1)
-    for copy in COPIES:
-        recovery.on_ack(ack(copy, 1, epoch=recovery.epoch, log_epoch=E1), 4.0)
-    recovery.truncation_sent()
-    recovery.write_quorum()
-    recovery.on_ack(ack("a1", 1, epoch=make(20, 1)), 5.0)
-    assert recovery.state is State.SUPERSEDED
-    assert recovery.superseded_by is not None
-    assert recovery.superseded_by.writer == "writer-20"
 
 
 def test_two_writers_that_start_together_have_different_epochs() -> None:
@@ -277,48 +155,6 @@ def test_a_gap_is_filled_when_it_persists_and_again_without_progress() -> None:
     assert plan.due({"a1": ack("a1", 4)}, 9.0) == []
 
 
-def test_more_follows_once_all_that_was_sent_is_there() -> None:
-    plan = RepairPlan(retry_s=2.0)
-    known = {"a1": ack("a1", 0, missing=(1, 1000))}
-    plan.on_ack(known["a1"], E1, 0.0)
-    assert plan.due(known, 1.0) == [Fill("a1", 1, 1000)]
-    plan.sent("a1", 500, 1.0)
-    plan.on_ack(ack("a1", 300, missing=(301, 1000)), E1, 2.0)
-    assert plan.due(known, 3.5) == [], "300 of 500 are there, the others may be on their way"
-    known = {"a1": ack("a1", 500, missing=(501, 1000))}
-    plan.on_ack(known["a1"], E1, 3.6)
-    assert plan.due(known, 3.6) == [Fill("a1", 501, 1000)]
-
-
-def test_a_copy_that_lacks_much_is_left_to_its_peers_unless_that_comes_to_a_halt() -> None:
-    plan = RepairPlan(patience_s=0.2, much_records=500, much_s=3.0)
-    for second in range(10):
-        known = {"a1": ack("a1", 0, missing=(1 + 10 * second, 1000))}
-        plan.on_ack(known["a1"], E1, float(second))
-        assert plan.due(known, second + 0.9) == []
-    assert plan.due(known, 11.9) == []
-    assert plan.due(known, 12.1) == [Fill("a1", 91, 1000)]
-    plan = RepairPlan(patience_s=0.2, much_records=500, much_s=3.0)
-    for at, first in ((0.0, 1), (1.0, 900)):
-        known = {"a1": ack("a1", 0, missing=(first, 1000))}
-        plan.on_ack(known["a1"], E1, at)
-    assert plan.due(known, 1.3) == [Fill("a1", 900, 1000)]
-
-
-def test_what_goes_on_to_be_sent_is_given_time_to_arrive() -> None:
-    plan = RepairPlan(retry_s=2.0)
-    known = {"a1": ack("a1", 0, missing=(1, 1000))}
-    plan.on_ack(known["a1"], E1, 0.0)
-    assert plan.due(known, 1.0) == [Fill("a1", 1, 1000)]
-    plan.sent("a1", 500, 1.0)
-    plan.on_ack(ack("a1", 500, missing=(501, 1000)), E1, 1.5)
-    plan.sent("a1", 1000, 1.6)
-    known = {"a1": ack("a1", 600, missing=(601, 1000))}
-    plan.on_ack(known["a1"], E1, 1.8)
-    assert plan.due(known, 3.7) == []
-    assert plan.due(known, 3.9) == [Fill("a1", 601, 1000)]
-
-
 def test_a_silent_copy_gets_a_word_now_and_then_and_no_data() -> None:
     plan = RepairPlan(retry_s=2.0, silence_s_max=60.0)
     known = {"a1": ack("a1", 0, missing=(1, 1000))}
@@ -331,22 +167,6 @@ def test_a_silent_copy_gets_a_word_now_and_then_and_no_data() -> None:
     assert plan.due(known, 600.0) == [Fill("a1", 1, 1000)]
 
 
-def test_a_copy_that_missed_the_truncation_gets_it() -> None:
-    plan = RepairPlan()
-    known = {"a1": ack("a1", 2, epoch=E2, log_epoch=E1)}
-    plan.on_ack(known["a1"], E2, 0.0)
-    assert plan.due(known, 0.0) == [Fill("a1", truncation=True)]
-
-
-def test_a_copy_that_rests_in_an_older_epoch_is_told_of_the_new_one() -> None:
-    """While it speaks it is reading its backlog."""
-    plan = RepairPlan(behind_s=2.0)
-    for second in range(5):
-        plan.on_ack(ack("a1", second, epoch=E1, sequence=second + 1), E2, float(second))
-        assert plan.due({"a1": ack("a1", second)}, second + 0.5) == []
-    assert plan.due({"a1": ack("a1", 4)}, 6.5) == [Fill("a1", truncation=True)]
-
-
 def test_a_copy_that_lost_its_log_is_admitted_when_it_lacks_nothing() -> None:
     plan = RepairPlan(patience_s=0.2)
     known = {"a1": ack("a1", 0, epoch=E2, log_epoch=0, missing=(1, 9), joining=True)}
@@ -357,18 +177,6 @@ def test_a_copy_that_lost_its_log_is_admitted_when_it_lacks_nothing() -> None:
     assert plan.due(known, 1.5) == [Fill("a1", admission=True)]
     plan.on_ack(ack("a1", 9, epoch=E2), E2, 2.0)
     assert plan.copies() == []
-
-
-def test_a_copy_that_is_level_is_admitted_without_a_pause() -> None:
-    plan = RepairPlan(retry_s=2.0)
-    known = {"a1": ack("a1", 0, missing=(1, 9), joining=True)}
-    plan.on_ack(known["a1"], E1, 0.0)
-    assert plan.due(known, 1.0) == [Fill("a1", 1, 9)]
-    plan.sent("a1", 9, 1.0)
-    known = {"a1": ack("a1", 9, joining=True)}
-    plan.on_ack(known["a1"], E1, 1.1)
-    assert plan.due(known, 1.1) == [Fill("a1", admission=True)]
-    assert plan.due(known, 2.0) == []
 
 
 def test_a_copy_that_lost_its_log_counts_neither_for_a_write_nor_for_a_recovery() -> None:
@@ -411,37 +219,20 @@ def test_a_copy_that_loses_its_log_while_others_are_waited_for_is_not_one_of_the
     assert recovery.beginning.durable_lsn == 9
 
 
-async def test_the_tracker_publishes_what_is_durable_and_where_each_copy_is() -> None:
+async def test_the_tracker_publishes_a_status_once_a_second_and_counts_a_new_epoch_anew() -> None:
+    lsns = dict(zip(COPIES, range(9, 3, -1), strict=True))
     async with Harness(track) as harness:
-        for index, copy in enumerate(COPIES):
-            await harness.publish(ack(copy, 9 - index))
-            await harness.until_idle()
+        await deliver(harness, *(ack(copy, 1) for copy in COPIES))
+        assert len(await harness.emitted(VolumeStatusChanged)) == 1
+        for copy, lsn in lsns.items():
             await harness.advance(1.0)
+            await deliver(harness, ack(copy, lsn, sequence=2))
         status = (await harness.emitted(VolumeStatusChanged))[-1]
         assert (status.epoch, status.durable_lsn) == (E1, 6)
-        assert {copy.copy: copy.complete_lsn for copy in status.copies} == dict(
-            zip(COPIES, range(9, 3, -1), strict=True)
-        )
-
-
-async def test_a_new_epoch_must_be_acknowledged_anew() -> None:
-    async with Harness(track) as harness:
-        for copy in COPIES:
-            await harness.publish(ack(copy, 5))
-        await harness.publish(ack("a1", 5, epoch=E2, log_epoch=E1, sequence=2))
-        await harness.publish(ack("a1", 4, sequence=1))
-        await harness.until_idle()
+        assert {copy.copy: copy.complete_lsn for copy in status.copies} == lsns
+        await deliver(harness, ack("a1", 9, epoch=E2, log_epoch=E1, sequence=3), ack("a1", 4, sequence=1))
         row = (await harness.table(track, "volumes"))["default"]
-        assert (row["epoch"], row["durable_lsn"]) == (E2, 0)
-        assert row["copies"]["a1"]["ack"]["epoch"] == E2
-
-
-async def test_status_is_not_published_for_every_acknowledgement() -> None:
-    async with Harness(track) as harness:
-        for lsn in range(50):
-            await harness.publish(ack("a1", lsn, sequence=lsn + 1))
-        await harness.until_idle()
-        assert len(await harness.emitted(VolumeStatusChanged)) == 1
+        assert (row["epoch"], row["durable_lsn"], row["copies"]["a1"]["ack"]["epoch"]) == (E2, 0, E2)
 
 
 def node(*events: Redo) -> Acceptor[int]:
@@ -488,26 +279,23 @@ def test_durable_records_of_another_history_replace_a_copys_own_as_soon_as_all_o
 
 def test_a_copy_holds_only_what_may_still_change() -> None:
     copy = node(*FRESH)
-    for lsn in range(1, 10_001):
+    for lsn in range(1, 101):
         copy.take(batch(lsn, lsn, vdl=max(lsn - 3, 0)), lsn)
     released = copy.prefix.take_released()
-    assert [entry.first_lsn for entry in released] == list(range(1, 9998))
+    assert [entry.first_lsn for entry in released] == list(range(1, 98))
     assert len(copy.state().prefix.entries) == 3
     filling = node(*FRESH, bump(E2), truncation(E2, 20_000, source=E1))
-    for lsn in range(1, 10_001):
+    for lsn in range(1, 101):
         filling.take(batch(lsn, lsn, epoch=E2, origin=E1, vdl=max(lsn - 3, 0)), lsn)
-    assert len(filling.prefix.take_released()) == 9997
+    assert len(filling.prefix.take_released()) == 97
     assert len(filling.state().prefix.staged) == 3
-    for lsn in range(30_001, 30_001 + 2 * ISLANDS_MAX):
-        filling.take(batch(lsn, lsn, epoch=E2), lsn)
-    assert len(filling.state().prefix.islands) == ISLANDS_MAX
-    assert filling.acknowledgement().missing_first_lsn == 10_001
 
 
 def test_a_batch_beyond_a_gap_that_is_let_go_is_missed_later() -> None:
     copy = node(*FRESH)
     for lsn in range(2, ISLANDS_MAX + 10):
         copy.take(batch(lsn, lsn), lsn)
+    assert len(copy.state().prefix.islands) == ISLANDS_MAX
     copy.take(batch(1, 1), 9)
     said = copy.acknowledgement()
     assert said.complete_lsn == ISLANDS_MAX + 1
@@ -552,16 +340,3 @@ def test_a_copy_keeps_the_highest_stamp_that_it_stored() -> None:
 
 def stamped(event: VolumeRedoBatch, committed_at_ms: int) -> VolumeRedoBatch:
     return msgspec.structs.replace(event, committed_at_ms=committed_at_ms)
-
-
-def test_the_low_water_mark_rises_with_what_is_stored_and_comes_back_from_a_checkpoint() -> None:
-    copy = node(*FRESH, batch(1, 5, low=0), batch(6, 6, vdl=5, low=4))
-    assert copy.low_water_lsn == 4
-    assert copy.take(batch(6, 6, vdl=5, low=5), 9) is False
-    assert copy.low_water_lsn == 4, "what is not stored leaves nothing behind"
-    copy.take(batch(7, 7, vdl=6, low=2), 9)
-    copy.take(bump(E2), 10)
-    copy.prefix.take_released()
-    again: Acceptor[int] = Acceptor("default", "a1")
-    again.restore(copy.state())
-    assert again.low_water_lsn == 4

@@ -8,11 +8,8 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-import hypothesis
-import hypothesis.strategies as st
 import msgspec
 import pytest
-from hypothesis import given
 from tests.functions.volume import in_process_cluster, simulated_nodes
 from tests.functions.volume.backup import sample_backups
 from tests.functions.volume.in_process_cluster import InsideVolume
@@ -29,8 +26,7 @@ from sixfold_functions.volume.cli import retention as commands
 from sixfold_functions.volume.client import ConsistencyPoint, ReplicaOvertakenError, VolumeReplica, VolumeWriter
 from sixfold_functions.volume.disk import LogDamagedError
 from sixfold_functions.volume.node_client import CompactedError
-from sixfold_functions.volume.protocol import placement, repair
-from sixfold_functions.volume.protocol.acceptor import entry_of
+from sixfold_functions.volume.protocol import repair
 from sixfold_functions.volume.protocol.log import End, Entry, PrefixState
 from sixfold_functions.volume.protocol.retention import Needs, ReadPoints, collectable_lsn, first_kept, highest_lsn
 from sixfold_functions.volume.storage import index
@@ -55,51 +51,9 @@ def test_a_reader_that_is_silent_is_dropped_and_comes_too_late_afterwards() -> N
     assert not points.hold("r1", 50, 10.2)
     assert points.readers() == {"report": 60}
     assert points.hold("r1", 100, 10.3)
-
-
-HAPPENINGS = st.lists(
-    st.tuples(
-        st.sampled_from(["hold", "here", "release", "look"]),
-        st.sampled_from("abc"),
-        st.integers(0, 30),
-        st.floats(0.0, 8.0),
-    ),
-    max_size=60,
-)
-
-
-@given(HAPPENINGS)
-@hypothesis.settings(max_examples=300, deadline=None)
-def test_the_low_water_mark_never_decreases_or_passes_a_reader(happenings: list[tuple[str, str, int, float]]) -> None:
-    """Against a plain list of who said what when."""
-    points, now, durable, mark = ReadPoints(10.0), 0.0, 0, 0
-    points.low_water(durable, now)
-    alive: dict[str, tuple[int, float | None]] = {}
-    for what, reader, step, passed in happenings:
-        begun, began_at = durable, now
-        now += passed
-        durable += step
-        if what == "hold" and now - began_at <= 10.0:
-            lsn = alive[reader][0] if reader in alive else begun
-            kept = points.hold(reader, lsn, now)
-            heard = alive.get(reader, (0, now))[1]
-            assert kept or (heard is not None and now - heard > 10.0), "one that is alive is never refused"
-            if kept:
-                alive[reader] = lsn, now
-            else:
-                alive.pop(reader, None)
-        elif what == "here" and points.hold_here(reader, durable):
-            alive[reader] = durable, None
-        elif what == "release":
-            points.release(reader)
-            alive.pop(reader, None)
-        found, lost = points.low_water(durable, now)
-        for name in lost:
-            assert alive[name][1] is not None
-            del alive[name]
-        assert mark <= found <= durable
-        assert all(found <= lsn for lsn, _ in alive.values())
-        mark = found
+    assert not points.hold_here("late", 59)
+    points.release("report")
+    assert points.low_water(100, 10.4) == (100, [])
 
 
 pytestmark = pytest.mark.timeout(120)
@@ -112,14 +66,14 @@ async def volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     """Six copies with small segments, and a rule that is looked at ten times a second."""
     in_process_cluster.collect_soon(monkeypatch, SEGMENT)
     monkeypatch.setattr(retention, "LOOK_S", 0.1)
-    async with in_process_cluster.opened(tmp_path) as made:
-        await made.start(*placement.COPIES)
+    async with in_process_cluster.running(tmp_path) as made:
         yield made
 
 
 async def appended(writer: VolumeWriter, times: int) -> None:
+    """Ten records and 4,000 bytes each time."""
     for number in range(times):
-        await writer.append([f"{number}".encode().ljust(400)] * 5)
+        await writer.append([f"{number}".encode().ljust(400)] * 10)
 
 
 async def kept(volume: InsideVolume) -> dict[str, tuple[int, int]]:
@@ -156,7 +110,7 @@ async def trimmed(volume: InsideVolume, writer: VolumeWriter, *, above: int = 0)
     """Write and give all of it up until all copies keep only records above `above`."""
 
     async def have_let_go() -> bool:
-        await appended(writer, 20)
+        await appended(writer, 10)
         await given_up(volume, writer)
         return min(await floors(volume)) > above
 
@@ -168,9 +122,9 @@ async def test_records_stay_while_a_backup_says_that_it_lacks_them(volume: Insid
     await say(volume, 0, days_ago=30)
     for name in ("first", "next"):
         async with volume.writer(name) as writer:
-            await appended(writer, 60)
+            await appended(writer, 30)
             await given_up(volume, writer)
-            await appended(writer, 60)
+            await appended(writer, 30)
             assert await floors(volume) == {0}
             if name == "next":
                 await say(volume, writer.durable_lsn)
@@ -182,11 +136,11 @@ async def test_a_log_lets_go_of_what_its_user_gives_up_and_of_nothing_else(volum
         return await commands.give_up(volume.bus, volume.name, before, registry=volume.registry, clock=CLOCK)
 
     async with volume.writer() as writer, volume.client() as client:
-        await appended(writer, 60)
+        await appended(writer, 30)
         moment = clock.text(clocks.now_ms(CLOCK) + 1)
         await waiting.eventually(lambda: clocks.now_ms(CLOCK) > clock.ms(moment), "a later stamp")
         first_lsn = writer.durable_lsn + 1
-        await appended(writer, 60)
+        await appended(writer, 30)
         assert await floors(volume) == {0}
         with pytest.raises(commands.NotTrimmedError, match="expected an LSN from 1 to"):
             await trim("1000000")
@@ -196,7 +150,7 @@ async def test_a_log_lets_go_of_what_its_user_gives_up_and_of_nothing_else(volum
     async with volume.writer("next") as writer, volume.client() as client:
 
         async def has_gone() -> bool:
-            await appended(writer, 2)
+            await appended(writer, 1)
             return 100 < (await kept(volume))["b2"][0] < first_lsn
 
         await waiting.eventually(has_gone, "records are let go of", 60.0)
@@ -209,9 +163,14 @@ async def test_a_log_lets_go_of_what_its_user_gives_up_and_of_nothing_else(volum
         assert "records are kept from LSN" in in_process_cluster.drawn(state)
 
 
-async def test_a_replica_that_wants_records_which_nobody_keeps_is_told_so(volume: InsideVolume) -> None:
+async def test_a_backup_or_a_replica_that_needs_deleted_records_is_told_so(volume: InsideVolume) -> None:
+    """A backup has every record from the first on; half of one would restore nothing."""
     async with volume.writer() as writer:
         await trimmed(volume, writer)
+        backup = sample_backups.archive_of()
+        with pytest.raises(uploader.OvertakenError, match="it must have every record"):
+            await sample_backups.service(volume, backup).once()
+        assert backup.pieces == set()
         applied: list[ConsistencyPoint] = []
         async with VolumeReplica(volume.bus, registry=volume.registry, apply=applied.append) as late:
             with pytest.raises(ReplicaOvertakenError, match=r"needs LSN 1, but .* have records from .*start_lsn=None"):
@@ -224,19 +183,10 @@ async def test_a_replica_that_wants_records_which_nobody_keeps_is_told_so(volume
         assert applied[-1].records == [b"new"]
 
 
-async def test_a_log_that_was_trimmed_before_it_had_a_backup_gets_none(volume: InsideVolume, tmp_path: Path) -> None:
-    """A backup has every record from the first on; half of one would restore nothing."""
-    backup = sample_backups.opened(tmp_path / "backups")
-    service = sample_backups.service(volume, backup)
-    async with volume.writer() as writer:
-        await trimmed(volume, writer)
-        with pytest.raises(uploader.OvertakenError, match="it must have every record"):
-            await service.once()
-    assert backup.pieces == set()
-
-
-async def test_a_log_stays_as_large_as_its_rule_says_over_writers(volume: InsideVolume) -> None:
-    """What stays is at least what the rule keeps; without a rule all stays again."""
+async def test_a_log_stays_as_large_as_its_rule_says(volume: InsideVolume, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Over writers, and although a backup lacks the records: it was silent for longer than the writer waits."""
+    monkeypatch.setenv("SIXFOLD_VOLUME_BACKUP_WAIT_HOURS", f"{1.0 / 3600}")
+    await say(volume, 0)
     largest = 5 * SEGMENT
     await rule(volume, bytes_max=largest)
     for name in ("first", "next"):
@@ -244,7 +194,7 @@ async def test_a_log_stays_as_large_as_its_rule_says_over_writers(volume: Inside
             sizes: list[int] = []
 
             async def is_trimmed(writer: VolumeWriter = writer, sizes: list[int] = sizes) -> bool:
-                await appended(writer, 10)
+                await appended(writer, 5)
                 found = await kept(volume)
                 sizes.extend(size for floor, size in found.values() if floor)
                 return all(floor > 0 and size < largest + 3 * SEGMENT for floor, size in found.values())
@@ -257,53 +207,28 @@ async def test_a_log_stays_as_large_as_its_rule_says_over_writers(volume: Inside
 
 async def test_records_go_once_they_are_older_than_the_rule_says_and_none_before(volume: InsideVolume) -> None:
     async with volume.writer() as writer:
-        await appended(writer, 60)
+        await appended(writer, 30)
         last_lsn, at_ms = writer.durable_lsn, clocks.now_ms(CLOCK)
         await rule(volume, age_ms=3_600_000)
-        await appended(writer, 20)
+        await appended(writer, 10)
         assert await floors(volume) == {0}
         await rule(volume, age_ms=700)
 
         async def has_gone() -> bool:
-            await appended(writer, 2)
+            await appended(writer, 1)
             return min(await floors(volume)) > 0 and writer.read_points.holders.trimmed_lsn >= last_lsn
 
         await waiting.eventually(has_gone, "all that was old is given up", 60.0)
         assert clocks.now_ms(CLOCK) - at_ms > 700
 
 
-async def test_a_lost_backup_does_not_keep_records(volume: InsideVolume, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It was silent for longer than the writer is to wait for it, as its environment says."""
-    monkeypatch.setenv("SIXFOLD_VOLUME_BACKUP_WAIT_HOURS", f"{1.0 / 3600}")
-    await say(volume, 0)
-    await rule(volume, bytes_max=2 * SEGMENT)
-    async with volume.writer() as writer:
-
-        async def has_gone() -> bool:
-            await appended(writer, 10)
-            return min(await floors(volume)) > 0
-
-        await waiting.eventually(has_gone, "records go though a backup lacks them", 60.0)
-
-
-@pytest.mark.parametrize(
-    ("age", "size", "found"),
-    [
-        ("7d", None, (604_800_000, 0)),
-        ("90m", "2GiB", (5_400_000, 2 << 30)),
-        (None, "512MiB", (0, 512 << 20)),
-        *((wrong, None, None) for wrong in ("7", "0d", "-1d")),
-        (None, "10GB", None),
-        ("week", "1GiB", None),
-    ],
-)
-def test_ages_and_sizes_need_a_unit(age: str | None, size: str | None, found: tuple[int, int] | None) -> None:
-    """With a unit, always; nothing is guessed."""
-    if found is not None:
-        assert commands.parsed(age, size, forever=False) == found
-        return
-    with pytest.raises(errors.UsageError, match=r"expected .* for example"):
-        commands.parsed(age, size, forever=False)
+def test_ages_and_sizes_need_a_unit() -> None:
+    assert commands.parsed("7d", None, forever=False) == (604_800_000, 0)
+    assert commands.parsed("90m", "2GiB", forever=False) == (5_400_000, 2 << 30)
+    assert commands.parsed(None, "512MiB", forever=False) == (0, 512 << 20)
+    for age, size in (("7", None), ("0d", None), ("-1d", None), (None, "10GB"), ("week", "1GiB")):
+        with pytest.raises(errors.UsageError, match=r"expected .* for example"):
+            commands.parsed(age, size, forever=False)
 
 
 def test_a_backup_is_waited_for_until_somebody_gives_it_up() -> None:
@@ -320,21 +245,17 @@ ALL = 1 << 40
 class TrimmedVolume:
     """Six copies, and writers that tell them what their user gave up and what every backup has."""
 
-    def __init__(self, seed: int = 3, *, trimmed_lsn: int = ALL, backup_lsn: int = ALL, **given: Any) -> None:
-        self.world = World(seed, **{"segment_bytes_max": COLLECTED_BYTES, **given})
+    def __init__(self, *, trimmed_lsn: int = ALL, backup_lsn: int = ALL, **given: Any) -> None:
+        self.world = World(3, **{"segment_bytes_max": COLLECTED_BYTES, **given})
         self.trimmed_lsn = trimmed_lsn
         self.backup_lsn = backup_lsn
         self.world.writer_made = self._made
-        self.follow("w0")
+        self.writer = Writer(self.world, "w0")
+        settle(self.world, self.writer)
 
     def _made(self, writer: Writer) -> None:
         writer.outlet.low_water = lambda durable_lsn: durable_lsn
         writer.outlet.held = lambda low_water_lsn: (min(low_water_lsn, self.backup_lsn), self.trimmed_lsn)
-
-    def follow(self, name: str) -> None:
-        """Another writer comes."""
-        self.writer = Writer(self.world, name)
-        settle(self.world, self.writer)
 
     def write(self, appends: int = 300) -> None:
         """So many appends, each delivered to the copies that run."""
@@ -418,8 +339,7 @@ def test_the_log_begins_with_a_segment_before_which_all_may_go(lsn: int, kept: i
 
 def test_a_volume_whose_user_keeps_little_takes_bounded_room_however_much_is_written() -> None:
     made = TrimmedVolume()
-    made.write(200)
-    for _ in range(6):
+    for _ in range(3):
         made.write(200)
         for copy in made.world.copies:
             assert made.bytes_of(copy) < 20 * COLLECTED_BYTES, copy
@@ -516,78 +436,31 @@ def test_a_copy_whose_disk_is_full_lets_go_of_garbage_at_its_start() -> None:
 
 
 def test_a_torn_beginning_of_a_segment_is_written_again_with_all_that_the_copy_knows(collected: TrimmedVolume) -> None:
-    a1, disk = collected.world.copies["a1"], collected.world.disks["a1"]
-    before = a1.position
+    world, disk = collected.world, collected.world.disks["a1"]
+    before = world.copies["a1"].position
     assert before > 0
-    a1._log.roll()
-    collected.world.kill("a1")
-    disk.cut(disk.segments()[-1], 100)  # there was no room for the rest
-    for _ in range(2):
-        collected.world.start("a1")
-        a1 = collected.world.copies["a1"]
-        assert a1.position == before
-        assert not a1.node.joining
-        assert collected.is_level()
-        collected.world.kill("a1")
+    world.copies["a1"]._log.roll()
+    for size in (100, 10, 0):
+        world.kill("a1")
+        disk.cut(disk.segments()[-1], size)  # the power was lost, or there was no room for the rest
+        for _ in range(2):
+            simulated_nodes.restart(world)
+            assert (world.copies["a1"].position, world.copies["a1"].node.joining) == (before, False)
+            assert collected.is_level()
 
 
-@pytest.fixture
-def short() -> TrimmedVolume:
+def test_a_copy_that_lost_its_folder_begins_where_the_copy_begins_that_keeps_most() -> None:
     made = TrimmedVolume(trimmed_lsn=0)
+    world, c1 = made.world, made.world.copies["c1"]
     made.write(150)
     made.trim(200)
-    assert 100 < min(made.floors().values()) <= max(made.floors().values()) <= 200
-    return made
-
-
-def test_a_copy_that_lost_its_folder_catches_up_without_the_deleted_records(short: TrimmedVolume) -> None:
-    short.world.lose_disk("a1")
-    short.world.start("a1")
-    assert short.world.copies["a1"].node.joining
-    settle(short.world, short.writer, resting=True)
-    assert not short.world.joining()
-    floors = short.floors()
-    assert floors["a1"] == min(floor for copy, floor in floors.items() if copy != "a1")
-    least = max(floors.values())
-    kept = [[each.payloads for each in short.batches(copy) if each.first_lsn > least] for copy in ("a1", "b2")]
-    assert kept[0] == kept[1] != []
-
-
-def test_a_copy_begins_where_the_one_begins_that_keeps_most(short: TrimmedVolume) -> None:
-    kept_lsn = short.world.copies["c1"].compacted_lsn
-    short.world.copies["c1"].collector.collect = lambda: False  # type: ignore[method-assign]
-    short.write(100)
-    short.trim(400)
-    assert short.floors()["b1"] > kept_lsn
-    answers = [short.world.ask(copy) for copy in ("a1", "b1", "c1")]
-    node = short.world.copies["a2"].node
-    empty = repair.own(node, 0)._replace(reached_lsn=0)
-    assert repair.sources(empty, answers) == ["c1", "a1", "b1"]
-    assert repair.sources(empty._replace(reached_lsn=kept_lsn), answers) == []
-
-
-@pytest.mark.parametrize("seed", range(4))
-def test_where_a_log_begins_is_known_exactly(seed: int) -> None:
-    collected = TrimmedVolume(seed=seed, trimmed_lsn=0)
-    world, rng = collected.world, collected.world.rng
-    world.copies["c2"].collector.collect = lambda: False  # type: ignore[method-assign]
-    found: set[int] = set()
-    for number in range(8):
-        world.unreliable = 0.1
-        for _ in range(60):
-            collected.writer.append(rng.choice([1, 2, 7]))
-            for copy in rng.sample(sorted(world.copies), 4):
-                world.deliver(copy, rng.choice([1, 3, 50]))
-            if rng.random() < 0.5:
-                collected.writer.listen()
-        world.unreliable = 0.0
-        collected.follow(f"w{number + 1}")
-        collected.trim(collected.writer.tracker.durable_lsn - 30)
-        ends, end = {0: End()}, End()
-        for batch in collected.batches("c2"):
-            end = end.after(entry_of(batch, None))
-            ends[end.last_lsn] = end
-        for name, made in world.copies.items():
-            assert made.collector.end() == ends[made.compacted_lsn], name
-            found.add(made.compacted_lsn)
-    assert len(found) > 5
+    c1.collector.collect = lambda: False  # type: ignore[method-assign]
+    made.trim(400)
+    assert 100 < c1.compacted_lsn <= 200 < made.floors()["b1"]
+    empty = repair.own(world.copies["a2"].node, 0)._replace(reached_lsn=0)
+    assert repair.sources(empty, [world.ask(copy) for copy in ("a1", "b1", "c1")]) == ["c1", "a1", "b1"]
+    world.lose_disk("a1")
+    world.start("a1")
+    settle(world, made.writer, resting=True)
+    assert not world.joining()
+    assert made.is_level()

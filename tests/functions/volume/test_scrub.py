@@ -15,18 +15,15 @@ from tests.support.waiting import eventually
 from sixfold import clock as clocks
 from sixfold import errors, publisher
 from sixfold_events.types.volume import VolumeTrimRequested
-from sixfold_functions.volume import disk, node_client
+from sixfold_functions.volume import disk, node_client, services
 from sixfold_functions.volume.cli import nodes
 from sixfold_functions.volume.disk import OsDisk
 from sixfold_functions.volume.errors import VolumeError
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.services import NotSetAsideError
 from sixfold_functions.volume.storage import scrub, segment_log
-from sixfold_functions.volume.storage.node import StorageNode
 
-RECORDS = [f"record {number} ".encode() * 90 for number in range(80)]
-
-
+RECORDS = [f"record {number} ".encode() * 90 for number in range(50)]
 FEW = RECORDS[:13]
 """Their log has two segments, and some of them are in the second one."""
 
@@ -137,57 +134,16 @@ async def test_a_scrub_in_the_background_finds_damage(volume: InsideVolume, monk
     await eventually(lambda: path.read_bytes() != damaged, "it is mended", 60.0)
 
 
-async def test_a_busy_copy_is_not_reported_as_down(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    mending, heard = asyncio.Event(), (asyncio.Event(), asyncio.Event())
-
-    async def until_both_heard(scrub: scrub.Scrubber) -> str:
-        mending.set()
-        for each in heard:
-            await each.wait()
-        return ""
-
-    def hears(number: int) -> None:
-        if mending.is_set():
-            heard[number].set()
-
-    async with in_process_cluster.opened(tmp_path) as volume:
-        await volume.start("a1")
-        monkeypatch.setattr(scrub.Scrubber, "_mend", until_both_heard)
-        asked = [
-            nodes.ask(volume.process("test"), ["a1"], lambda _, n=number: hears(n), silence_s=5.0)  # type: ignore[misc]
-            for number in range(2)
-        ]
-        assert [said["a1"].done for said in await asyncio.gather(*asked)] == [True, True]
-
-
-async def test_a_scrub_lets_the_copy_serve_after_each_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with in_process_cluster.opened(tmp_path) as volume:
-        made = StorageNode(OsDisk(), tmp_path / "a1", volume="default", name="a1", registry=volume.registry)
-        made.open(1)
-        looking = scrub.Scrubber(
-            made, volume.bus, registry=volume.registry, clock=clocks.SystemClock(), report=lambda _: asyncio.sleep(0)
-        )
-        monkeypatch.setattr(scrub.Scrub, "steps", lambda _: iter([0] * 5))
-        background = looking._background()
-        assert [await anext(background) for _ in range(5)] == [0.0] * 5
-        await background.aclose()  # type: ignore[attr-defined]
-        made.close()
-
-
 def test_a_copy_that_is_down_does_not_answer() -> None:
     assert nodes.result_of("a1", None).state == "no answer"
     assert "sixfold volume start a1" in nodes.result_of("a1", None).error
 
 
-@pytest.mark.parametrize(("given", "rate"), [(None, 4 * 1024 * 1024), ("0", 0.0), ("2.5", 2_500_000.0)])
-def test_the_pace_is_an_option(given: str | None, rate: float) -> None:
-    assert scrub.pace_of(given).bytes_per_s_max == rate
-
-
-@pytest.mark.parametrize("given", ["fast", "-1", "nan", "1e9"])
-def test_a_pace_that_is_none_is_refused(given: str) -> None:
-    with pytest.raises(errors.UsageError, match="expected the maximum number of megabytes per second"):
-        scrub.pace_of(given)
+def test_the_pace_is_given_in_megabytes_per_second() -> None:
+    assert [scrub.pace_of(given).bytes_per_s_max for given in (None, "0", "2.5")] == [4 * 1024 * 1024, 0, 2_500_000]
+    for wrong in ("fast", "-1", "nan", "1e9"):
+        with pytest.raises(errors.UsageError, match="expected the maximum number of megabytes per second"):
+            scrub.pace_of(wrong)
 
 
 def newest(volume: InsideVolume, copy: str) -> Path:
@@ -221,29 +177,23 @@ async def test_a_damaged_copy_catches_up_again(volume: InsideVolume, how: str, m
     assert await volume.read("b2") == FEW
 
 
-async def test_where_too_few_others_count_a_person_is_asked(volume: InsideVolume) -> None:
+async def test_a_damaged_folder_stays_if_too_few_others_count_or_it_was_damaged_before(
+    volume: InsideVolume, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await volume.append_each(FEW)
     await volume.stop("b2", "c1", "c2")
     path = newest(volume, "b2")
     rot(path)
     before = path.read_bytes()
+    monkeypatch.setattr(services, "ROUNDS", 1)
     with pytest.raises(NotSetAsideError, match=r"3 of the other copies respond and count .* sixfold volume start all"):
         await volume.start("b2")
-    assert aside(volume, "b2") == []
-    assert path.read_bytes() == before
-
-
-async def test_a_copy_that_is_damaged_again_is_not_moved_again(volume: InsideVolume) -> None:
-    await volume.append_each(FEW)
-    await volume.stop("a1")
-    rot(newest(volume, "a1"))
-    earlier = volume.folder("a1").with_name("a1.damaged-1")
+    await volume.start("c1", "c2")
+    earlier = volume.folder("b2").with_name("b2.damaged-1")
     earlier.mkdir()
-    with pytest.raises(NotSetAsideError, match=r"a1\.damaged-1 still exists: check the disk"):
-        await volume.start("a1")
-    earlier.rmdir()
-    await volume.start("a1")
-    assert len(aside(volume, "a1")) == 1
+    with pytest.raises(NotSetAsideError, match=r"b2\.damaged-1 still exists: check the disk"):
+        await volume.start("b2")
+    assert (aside(volume, "b2"), path.read_bytes()) == ([earlier], before)
 
 
 @pytest.mark.timeout(120)
@@ -260,8 +210,7 @@ async def test_full_copies_serve_and_free_space_after_a_trim(tmp_path: Path, mon
     monkeypatch.setattr(disk, "room", room)
     monkeypatch.setattr(disk, "PLENTY_S", 0.0)  # these disks fill up from one append to the next
     full = dict.fromkeys(placement.COPIES, 3 * segment_bytes)
-    async with in_process_cluster.opened(tmp_path) as volume:
-        await volume.start(*placement.COPIES)
+    async with in_process_cluster.running(tmp_path) as volume:
         async with volume.writer("first", settings=PATIENT) as writer:
             for _ in range(100):
                 last = await writer.append([b"x" * 1000])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import random
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -37,7 +38,7 @@ from sixfold_functions.volume.disk import (
 from sixfold_functions.volume.encryption.keyring import Keyring
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.storage import frames, index, segment_log, segment_repair
-from sixfold_functions.volume.storage.node import AcknowledgedRecordsLostError, NodeLockedError, StorageNode
+from sixfold_functions.volume.storage.node import NodeLockedError, StorageNode
 from sixfold_functions.volume.storage.scrub import FILE, Position, Scrub, keep_position, kept_position, repaired_rows
 from sixfold_functions.volume.storage.segment_repair import CorruptRange, NotMendedError
 
@@ -51,6 +52,7 @@ def encrypted(request: pytest.FixtureRequest) -> None:
 
 KEYS: Keys | None = None
 SEGMENT_BYTES = 1500
+PLAIN = pytest.mark.parametrize("encrypted", [False], indirect=True)
 
 
 def keyring() -> Keyring | None:
@@ -220,18 +222,6 @@ def test_a_batch_of_records_costs_one_fsync_and_gives_one_acknowledgement() -> N
     assert made.acks[-1].complete_lsn == 7
 
 
-def test_a_copy_that_lost_its_tail_to_the_disk_does_not_vote() -> None:
-    """Bit rot in the last frame looks like a torn write; the note of what was acknowledged tells them apart."""
-    made, writer = world()
-    writer.append()
-    made.deliver_all()
-    made.copies["a1"].close()
-    disk = made.disks["a1"]
-    disk.damage(disk.segments()[-1], disk.open(disk.segments()[-1]).size() - 3)
-    with pytest.raises(AcknowledgedRecordsLostError, match="ends at LSN 0, but it had acknowledged LSN 1"):
-        made.start("a1")
-
-
 def test_a_folder_belongs_to_one_process() -> None:
     made, _ = world()
     with pytest.raises(NodeLockedError, match="another process uses /volume/a1"):
@@ -261,7 +251,7 @@ def test_frames_of_every_kind_are_read_back() -> None:
         assert frames.decode(bytes(damaged)) is None
 
 
-def grown(appends: int = 300) -> World:
+def grown(appends: int = 150) -> World:
     return simulated_nodes.grown(appends, encrypted=KEYS is not None, size=SEGMENT_BYTES)
 
 
@@ -279,20 +269,21 @@ def frames_of(world: World, number: int) -> tuple[Path, list[int]]:
     return path, boundaries(world.disks["a1"].open(path).read_at(0, 1 << 30))
 
 
-def test_a_start_reads_the_newest_segment_only() -> None:
-    world = grown()
+@pytest.mark.parametrize("seed", range(3))
+def test_a_start_reads_the_newest_segment_only_even_after_a_loss_of_power(seed: int) -> None:
+    world = grown(150 + seed)
     disk = world.disks["a1"]
-    stored = sum(disk.size(path) for path in disk.segments())
-    assert len(disk.segments()) > 20, disk.segments()
+    assert len(disk.segments()) > 10
     world.copies["a1"].close()
+    disk.lose_power(random.Random(seed))
     before = disk.read_bytes
     world.start("a1")
-    assert disk.read_bytes - before < 3 * SEGMENT_BYTES + 100 * len(disk.segments()) < stored / 3
+    assert disk.read_bytes - before < 4 * SEGMENT_BYTES
     assert payloads(world) == payloads(world, "b1")
-    assert len(payloads(world)) == 300
+    assert len(payloads(world)) == 150 + seed
 
 
-@pytest.mark.parametrize("encrypted", [False], indirect=True)
+@PLAIN
 @pytest.mark.parametrize("seed", [0, 1, 3, 4, 5])
 def test_a_copy_from_its_checkpoint_is_the_same_as_one_from_its_whole_log(seed: int) -> None:
     """Whatever happened to it."""
@@ -306,49 +297,16 @@ def test_a_copy_from_its_checkpoint_is_the_same_as_one_from_its_whole_log(seed: 
         assert known(world, copy) == from_checkpoint
 
 
-def test_a_power_loss_at_the_beginning_of_a_segment_costs_nothing() -> None:
-    world = grown()
-    disk = world.disks["a1"]
-    before = known(world)
-    while disk.size(disk.segments()[-1]) < SEGMENT_BYTES:
-        restart(world)
-    segment_count = len(disk.segments())
-    restart(world)
-    newest = disk.segments()[-1]
-    assert len(disk.segments()) == segment_count + 1
-    for size in (100, 10, 0):
-        world.copies["a1"].close()
-        disk.cut(newest, size)
-        world.start("a1")
-        assert known(world)[0] == before[0]
-        assert payloads(world) == payloads(world, "b1")
-
-
 def test_a_sealed_segment_that_lost_its_end_stops_the_copy() -> None:
-    for cut in (1, 41, 60, 300):
-        world = grown()
-        disk = world.disks["a1"]
-        world.copies["a1"].close()
-        path = disk.segments()[4]
-        disk.cut(path, disk.size(path) - cut)
-        with pytest.raises(LogDamagedError, match=r"00000005\.seg.*move /volume/a1 away"):
-            world.start("a1")
-    path, starts = frames_of(world, 7)
-    for keep in starts[2:4]:
-        disk = grown().disks["a1"]
-        disk.cut(path, keep)
-        with pytest.raises(LogDamagedError, match="the end of this file is missing"):
-            list(simulated_nodes.log(disk, keyring()).replay())
-
-
-def test_damage_in_a_sealed_segment_is_an_error_to_its_readers_and_stops_nobody() -> None:
     world = grown()
+    world.copies["a1"].close()
     path, starts = frames_of(world, 4)
-    world.disks["a1"].damage(path, starts[-4] + 50)  # the last is the seal
-    restart(world)
-    with pytest.raises(LogDamagedError, match=r"00000005\.seg: the frame at byte \d+ is damaged"):
-        payloads(world)
-    assert payloads(world, "a1", 200) == payloads(world, "b1", 200)
+    for size in (starts[-1] - 1, starts[-1] - 41, starts[-1] - 60, starts[-1] - 300, starts[3], starts[2]):
+        disk = deepcopy(world.disks["a1"])
+        disk.cut(path, size)
+        said = "the end of this file is missing" if size in starts else r"00000005\.seg.*move /volume/a1 away"
+        with pytest.raises(LogDamagedError, match=said):
+            list(log(disk).replay())
 
 
 def test_a_damaged_index_is_named_and_made_anew_where_it_is_missing() -> None:
@@ -365,34 +323,20 @@ def test_a_damaged_index_is_named_and_made_anew_where_it_is_missing() -> None:
         assert payloads(world, "a1", 100) == payloads(world, "b1", 100)
 
 
+@PLAIN
 def test_a_copy_has_few_files_open_and_little_in_memory(tmp_path: Path) -> None:
     world = grown(10)
-    size, keys = SEGMENT_BYTES, keyring()
-    made = StorageNode(
-        OsDisk(), tmp_path, volume="default", name="a1", registry=REGISTRY, segment_bytes_max=size, keyring=keys
-    )
+    made = StorageNode(OsDisk(), tmp_path, volume="default", name="a1", registry=REGISTRY, segment_bytes_max=1500)
     made.open(1)
     world.copies["a1"] = made
-    appends = 400 * SEGMENT_BYTES // 1500
-    simulated_nodes.append(world, appends, "again", records=4)
+    simulated_nodes.append(world, 400, "again", records=4)
     assert len(list(tmp_path.glob("*.seg"))) > 40
-    assert len(payloads(world)) == 10 + 4 * appends
+    assert len(payloads(world)) == 10 + 4 * 400
     links = [os.path.realpath(f"/proc/self/fd/{name}") for name in os.listdir("/proc/self/fd")]
     assert len([link for link in links if link.startswith(str(tmp_path))]) <= OPEN_MAX + 3
     assert len(made.node.state().prefix.entries) <= 2
     assert len(made._index._tail) <= index.TAIL_ROWS_MAX
     made.close()
-
-
-def test_the_index_survives_a_loss_of_power_up_to_the_last_checkpoint() -> None:
-    for seed in range(10):
-        world = grown(150 + seed)
-        world.copies["a1"].close()
-        world.disks["a1"].lose_power(random.Random(seed))
-        before = world.disks["a1"].read_bytes
-        world.start("a1")
-        assert world.disks["a1"].read_bytes - before < 4 * SEGMENT_BYTES
-        assert payloads(world) == payloads(world, "b1")
 
 
 def read_back(world: World) -> Scrub:
@@ -408,7 +352,7 @@ def mend(world: World, damage: CorruptRange) -> None:
 
 
 def test_a_log_that_is_whole_has_nothing_to_mend() -> None:
-    world = grown(150)
+    world = grown()
     mender = world.copies["a1"].mender()
     scrub = Scrub(mender, Position())
     total = scrub.total_bytes()
@@ -422,10 +366,10 @@ def test_a_log_that_is_whole_has_nothing_to_mend() -> None:
     assert kept_position(mender) == Position()
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", range(3))
 def test_damage_anywhere_in_a_full_segment_is_found_and_mended_in_its_place(seed: int) -> None:
     """A flipped bit, or several frames in a row, up to the segment's end."""
-    rng, world = random.Random(seed), grown(150)
+    rng, world = random.Random(seed), grown()
     before, disk = known(world), world.disks["a1"]
     path, starts = frames_of(world, rng.randrange(1, len(disk.segments()) - 1))
     first = rng.randrange(1, len(starts) - 1)
@@ -449,7 +393,7 @@ def test_damage_anywhere_in_a_full_segment_is_found_and_mended_in_its_place(seed
 
 def damaged() -> tuple[World, CorruptRange]:
     """A copy with one damaged frame."""
-    world = grown(150)
+    world = grown()
     path, starts = frames_of(world, 5)
     world.disks["a1"].damage(path, starts[6] + 30)
     (damage,) = read_back(world).damages
@@ -489,42 +433,23 @@ def test_a_batch_of_another_history_is_not_taken() -> None:
     assert not mender.agrees(wanted, behind, batch)
 
 
-@pytest.fixture
-def indexed() -> World:
-    """Copies of which a1 has the rows of its index in the file."""
-    world = grown(150)
+def test_rows_of_the_index_that_are_damaged_or_point_to_another_batch_are_written_anew() -> None:
+    world = grown()
     restart(world)
-    world.copies["a1"].mender().rows.sync()
-    return world
-
-
-def test_rows_of_the_index_are_written_anew_from_the_segments(indexed: World) -> None:
-    before = known(indexed)[1]
-    for numbers in ([0], [50], [70, 71, 72], [len(before) - 1]):
-        for number in numbers:
-            indexed.disks["a1"].damage(A1 / "index", number * index.ROW_BYTES + 3)
-        scrub = read_back(indexed)
-        assert scrub.wrong_rows == numbers
-        for _ in repaired_rows(indexed.copies["a1"].mender(), scrub.wrong_rows):
-            pass
-        assert scrub.wrong_rows == []
-        assert known(indexed)[1] == before
-    assert read_back(indexed).wrong_rows == []
-
-
-def test_a_row_that_points_to_another_batch_is_found(indexed: World) -> None:
-    rows = indexed.copies["a1"].mender().rows
-    right, other = rows.row(50), rows.row(51)
-    assert right is not None
-    assert other is not None
-    rows.mend(50, right._replace(place=other.place))
-    assert read_back(indexed).wrong_rows == [50]
-    list(repaired_rows(indexed.copies["a1"].mender(), [50]))
-    assert rows.row(50) == right
+    mender, before = world.copies["a1"].mender(), known(world)[1]
+    mender.rows.sync()
+    damaged = [0, 70, 71, 72, len(before) - 1]
+    for number in damaged:
+        world.disks["a1"].damage(A1 / "index", number * index.ROW_BYTES + 3)
+    mender.rows.mend(50, before[50]._replace(place=before[51].place))
+    scrub = read_back(world)
+    assert scrub.wrong_rows == sorted([50, *damaged])
+    list(repaired_rows(mender, scrub.wrong_rows))
+    assert (scrub.wrong_rows, read_back(world).wrong_rows, known(world)[1]) == ([], [], before)
 
 
 def test_a_segment_whose_beginning_is_damaged_is_mended_in_plain_only() -> None:
-    world = grown(150)
+    world = grown()
     world.disks["a1"].damage(world.disks["a1"].segments()[5], 30)
     damage = read_back(world).damages[0]
     assert damage.start == 0

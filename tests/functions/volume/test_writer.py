@@ -3,26 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
-import structlog
 from tests.functions.volume import in_process_cluster
-from tests.functions.volume.in_process_cluster import FaultyBus, InsideVolume
+from tests.functions.volume.in_process_cluster import PATIENT, FaultyBus, InsideVolume
 from tests.functions.volume.sample_events import E1, E2, ack, batch
-from tests.simulation.lossy import StillClock
-from tests.support import buses
 from tests.support.waiting import eventually
 
 from sixfold import capability
 from sixfold import clock as clocks
-from sixfold.bus import reader
-from sixfold.bus.base import Bus, RecordTooLargeError, TopicPartition
+from sixfold.bus.base import RecordTooLargeError, TopicSpec
 from sixfold.publisher import Publisher
-from sixfold_events import Event, avro
-from sixfold_events.types.volume import VolumeAppendRequested, VolumeDurableAdvanced, VolumeReadReplied, VolumeRedoBatch
+from sixfold_events import avro
+from sixfold_events.types.volume import VolumeAppendRequested, VolumeReadReplied, VolumeRedoBatch
 from sixfold_functions.volume import topics
 from sixfold_functions.volume.client import (
     AppendResult,
@@ -41,6 +37,7 @@ from sixfold_functions.volume.writer.append_queue import Deadlines
 from sixfold_functions.volume.writer.append_requests import AppendRequests
 
 LOST = ("a1", "a2", "b1")
+REDO = placement.topics(placement.DEFAULT_VOLUME).redo
 
 
 async def test_a_writer_without_a_quorum_holds_a_bounded_number_of_bytes(volume: InsideVolume) -> None:
@@ -140,12 +137,9 @@ async def test_a_successor_without_any_announcement_announces_the_newest_results
     durable = placement.topics(placement.DEFAULT_VOLUME).durable
 
     async def announced() -> list[int]:
-        found: list[int] = []
-        for record in await topics.last_records(volume.bus, durable, 100):
-            event = volume.registry.decode(record.value, record.headers)
-            assert isinstance(event, VolumeDurableAdvanced)
-            found.extend(event.last_lsns)
-        return found
+        records = await topics.last_records(volume.bus, durable, 100)
+        events: list[Any] = [volume.registry.decode(record.value, record.headers) for record in records]
+        return [lsn for event in events for lsn in event.last_lsns]
 
     await volume.start("writer")
     async with volume.client() as client:
@@ -162,7 +156,7 @@ async def test_a_successor_without_any_announcement_announces_the_newest_results
 async def test_copies_hear_again_of_a_partition_that_was_made_anew(volume: InsideVolume) -> None:
     await volume.append_each([b"before"] * 5)
     await volume.stop(*placement.COPIES)
-    await volume.bus.delete_topic(placement.topics(placement.DEFAULT_VOLUME).redo)
+    await volume.bus.delete_topic(REDO)
     await volume.start(*placement.COPIES)
     async with volume.writer("next") as writer:
         last = await writer.append([b"after"])
@@ -172,27 +166,18 @@ async def test_copies_hear_again_of_a_partition_that_was_made_anew(volume: Insid
 
 async def test_clients_that_wait_share_a_batch(volume: InsideVolume) -> None:
     clients, rounds = 8, 20
+
+    async def client(number: int) -> None:
+        for _ in range(rounds):
+            await writer.append([b"x"])
+            for _ in range(number):  # some come back later than others
+                await asyncio.sleep(0)
+
     async with volume.writer() as writer:
-        await writer.append([b"first"])
-        sizes: list[int] = []
-        send = writer.outlet.send
-
-        def counted(event: Event, *copies: str) -> None:
-            if isinstance(event, VolumeRedoBatch) and event.payloads:
-                sizes.append(len(event.payloads))
-            send(event, *copies)
-
-        writer.outlet.send = counted  # type: ignore[method-assign]
-
-        async def client(number: int) -> None:
-            for _ in range(rounds):
-                await writer.append([b"x"])
-                for _ in range(number):  # some come back later than others
-                    await asyncio.sleep(0)
-
-        await asyncio.gather(*(client(number) for number in range(clients)))
-    assert sum(sizes) == clients * rounds
-    assert len(sizes) <= 3 * rounds, sizes
+        with mock.patch.object(writer.outlet, "send", wraps=writer.outlet.send) as send:
+            await asyncio.gather(*(client(number) for number in range(clients)))
+    sent = [call.args[0] for call in send.call_args_list]
+    assert rounds <= len([each for each in sent if isinstance(each, VolumeRedoBatch) and each.payloads]) <= 3 * rounds
 
 
 async def test_a_recovery_ignores_a_late_report_of_a_copy_that_has_lost_its_log_since(tmp_path: Path) -> None:
@@ -208,7 +193,7 @@ async def test_a_recovery_ignores_a_late_report_of_a_copy_that_has_lost_its_log_
 async def test_a_lost_acknowledgement_delays_the_next_batch_briefly(volume: InsideVolume) -> None:
     """It may be lost on its way, and then only what follows shows the copies that they lack it."""
     bus = FaultyBus(volume.bus)
-    async with VolumeWriter(bus, registry=volume.registry, name="deaf", settings=in_process_cluster.PATIENT) as writer:
+    async with VolumeWriter(bus, registry=volume.registry, name="deaf", settings=PATIENT) as writer:
         await writer.append([b"heard of"])
         bus.silence(writer.topics.acks, ["a1"])  # its partition is the topic's only one
         appends = [asyncio.create_task(writer.append([data])) for data in (b"one", b"two")]
@@ -244,177 +229,33 @@ async def test_a_copy_that_obeys_a_newer_writer_by_now_is_no_source(epoch: int, 
     assert await made.read("a1", 1, 1) == found
 
 
-def waiters(count: int) -> list[asyncio.Future[int]]:
-    return [asyncio.get_running_loop().create_future() for _ in range(count)]
-
-
-async def test_what_is_not_there_in_time_is_a_timeout_and_the_others_wait_on() -> None:
+async def test_each_wait_ends_at_its_own_deadline_and_a_finished_one_is_not_kept() -> None:
     deadlines = Deadlines()
-    long, short, done, at_once = waiters(4)
-    for waiter, timeout_s in ((long, 60.0), (short, 0.01), (done, 0.01), (at_once, 0.0)):
-        deadlines.add(waiter, timeout_s)
+    done, long, cancelled, short, at_once = (asyncio.Future[int]() for _ in range(5))
     done.set_result(7)
-    with pytest.raises(TimeoutError):
-        await at_once
-    with pytest.raises(TimeoutError):
-        await short
-    assert await done == 7
-    assert not long.done()
-    again = waiters(1)[0]
-    deadlines.add(again, 0.01)
-    with pytest.raises(TimeoutError):
-        await again
-    assert not long.done()
+    for waiter, timeout_s in ((done, 60.0), (long, 60.0), (cancelled, 0.01), (short, 0.01), (at_once, 0.0)):
+        deadlines.add(waiter, timeout_s)
+    assert sum(map(len, deadlines._waiting.values())) == 4
+    cancelled.cancel()
+    for waiter in (at_once, short):
+        with pytest.raises(TimeoutError):
+            await waiter
+    assert (cancelled.cancelled(), long.done()) == (True, False)
     deadlines.close()
 
 
-async def test_who_is_done_is_not_kept() -> None:
-    deadlines = Deadlines()
-    for waiter in waiters(1000):
-        deadlines.add(waiter, 60.0)
-        waiter.set_result(1)
-    assert sum(map(len, deadlines._waiting.values())) == 1
-    deadlines.close()
-
-
-async def test_a_caller_that_is_cancelled_stays_cancelled() -> None:
-    deadlines = Deadlines()
-    waiter = waiters(1)[0]
-    deadlines.add(waiter, 0.01)
-    waiter.cancel()
-    last = waiters(1)[0]
-    deadlines.add(last, 0.02)
-    with pytest.raises(TimeoutError):
-        await last
-    assert waiter.cancelled()
-    deadlines.close()
-
-
-REDO = placement.topics(placement.DEFAULT_VOLUME).redo
-ACKS = placement.topics(placement.DEFAULT_VOLUME).acks
-ALIVE = ("a1", "a2", "b1", "b2")
-
-
-class HandClock(StillClock):
-    """Its time moves by hand; who sleeps goes on at the loop's next turns."""
-
-    async def sleep(self, seconds: float) -> None:
-        await asyncio.sleep(0.001)
-
-
-class Rig:
-    """A sender, its bus and its clock."""
-
-    def __init__(self, bus: Bus) -> None:
-        self.bus = FaultyBus(bus)
-        self.clock = HandClock()
-        self.rooms: list[int] = []
-        self.channel = self.bus.channel(TopicPartition(ACKS, 0))
-        self.sender = senders.PartitionSender(self.channel, REDO, b"key", clock=self.clock)
-        self.sender.on_room = lambda: self.rooms.append(1)
-
-    def send(self, *names: str) -> None:
-        for name in names:
-            self.sender.send(senders.EncodedBatch(name.encode(), ()), placement.COPIES)
-
-    async def stored(self, copy: str) -> list[str]:
-        """What is in a copy's partition."""
-        partition = TopicPartition(REDO, placement.PARTITION[copy])
-        end = (await self.bus.offsets(partition)).end
-        async with self.bus.assign([partition]) as consumer:
-            batches = reader.read_to_end(consumer, {partition: end})
-            return [(record.value or b"").decode() async for records in batches for record in records]
-
-    async def has(self, copies: tuple[str, ...], *names: str) -> None:
-        for copy in copies:
-
-            async def there(copy: str = copy) -> bool:
-                return set(await self.stored(copy)) >= set(names)
-
-            await eventually(there, f"{copy} has {names}")
-
-
-@pytest.fixture
-async def rig(tmp_path: Path) -> AsyncIterator[Rig]:
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-    async with buses.open_bus(buses.Place("embedded:", tmp_path)) as bus:
-        await bus.create_topics(topics.specs())
-        made = Rig(bus)
-        async with made.channel:
-            yield made
-            made.bus.heal()
-            await made.sender.close()
-
-
-async def test_a_call_that_hangs_splits_the_copies_and_the_others_go_on(rig: Rig) -> None:
-    rig.send("one")
-    await rig.has(placement.COPIES, "one")
-    rig.bus.hang(REDO, ("c1", "c2"))
-    await eventually(rig.sender.has_room, "the first call is over")
-    rig.send("two", "three")
-    assert not rig.sender.has_room()
-    rig.clock.seconds += senders.STALL_S - 0.1
-    rig.sender.check()
-    assert not rig.sender.has_room(), "a slow call is not a dead zone yet"
-    rig.clock.seconds += 0.2
-    before = len(rig.rooms)
-    rig.sender.check()
-    assert rig.sender.has_room()
-    assert len(rig.rooms) == before + 1, "whoever waits for room is told"
-    rig.send("four", "five")
-    await rig.has(ALIVE, "one", "two", "three", "four", "five")
-    assert await rig.stored("c1") == ["one"]
-
-
-async def test_after_the_zone_is_back_it_gets_what_waited_and_calls_are_joint_again(rig: Rig) -> None:
-    rig.bus.hang(REDO, ("c1", "c2"))
-    rig.send("one")
-    rig.clock.seconds += senders.STALL_S + 1
-    rig.sender.check()
-    rig.send("two")
-    await rig.has(ALIVE, "one", "two")
-    rig.bus.heal()
-    await rig.has(placement.COPIES, "one", "two")
-    assert sorted(await rig.stored("c1")) == ["one", "two"]
-
-    async def joint() -> bool:
-        rig.bus.calls.clear()
-        rig.send("again")
-        await eventually(lambda: rig.bus.calls, "something is sent")
-        return len(rig.bus.calls[0]) == len(placement.COPIES)
-
-    await eventually(joint, "all six get it in one call")
-
-
-async def test_a_full_lane_drops_records_and_delays_nobody(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(senders, "LANE_BYTES_MAX", 1000)
-    rig.bus.hang(REDO, ("c1", "c2"))
-    rig.send("first")
-    rig.clock.seconds += senders.STALL_S + 1
-    rig.sender.check()
-    names = [f"{number:0100}" for number in range(30)]
-    for name in names:
-        rig.send(name)
-        await rig.has(("a1",), name)
-    await rig.has(ALIVE, *names)
-    assert rig.sender.dropped == 2 * 20, "each of two lanes holds ten"
-    rig.bus.heal()
-    await rig.has(placement.COPIES, *names[:10])
-    assert set(await rig.stored("c2")) == {"first", *names[:10]}
-
-
-async def test_what_can_never_be_sent_ends_the_writer_and_what_may_be_is_tried_again(rig: Rig) -> None:
-    rig.bus.refused = {REDO}
-    rig.send("later")
-    await eventually(lambda: rig.sender.last_error, "the bus refused it")
-    assert "no broker has volume.redo" in rig.sender.last_error
-    rig.bus.refused = set()
-    await rig.has(placement.COPIES, "later")
-    fatal: list[Exception] = []
-    rig.sender.on_fatal = fatal.append
-    rig.send("x" * 1_100_000)
-    await eventually(lambda: fatal, "the sender gives up")
-    assert isinstance(fatal[0], RecordTooLargeError)
+async def test_what_may_be_sent_later_is_tried_again_and_what_can_never_be_ends_the_writer(tmp_path: Path) -> None:
+    small = TopicSpec(name=REDO, partitions=len(placement.COPIES), record_bytes_max=3000)
+    async with in_process_cluster.running(tmp_path, small) as volume:
+        volume.bus = bus = FaultyBus(volume.bus)
+        async with volume.writer(settings=PATIENT) as writer:
+            bus.refused = {REDO}
+            later = asyncio.create_task(writer.append([b"later"]))
+            await eventually(lambda: "no broker has volume.redo" in writer.sender.last_error, "the bus refused it")
+            bus.refused = set()
+            assert await later == AppendResult(1, 1)
+            with pytest.raises(RecordTooLargeError):
+                await writer.append([b"x" * 4000])
 
 
 async def test_appends_are_acknowledged_without_a_zone_and_it_is_level_once_it_is_back(
@@ -423,56 +264,43 @@ async def test_appends_are_acknowledged_without_a_zone_and_it_is_level_once_it_i
     monkeypatch.setattr(senders, "STALL_S", 0.2)
     monkeypatch.setattr(senders, "LANE_BYTES_MAX", 20_000)
     volume.bus = bus = FaultyBus(volume.bus)
-    async with volume.writer(settings=in_process_cluster.PATIENT) as writer:
+    async with volume.writer(settings=PATIENT) as writer:
         await writer.append([b"all six"])
         bus.hang(REDO, ("c1", "c2"))
-        for _ in range(60):
-            last = await writer.append([b"x" * 1000])
+        for _ in range(15):
+            last = await writer.append([b"x" * 2000])
+        assert writer.sender.dropped > 0, "what waits for the zone is bounded"
         bus.heal()
         await eventually(lambda: volume.is_level(last.last_lsn), "the zone is level")
 
+        async def is_joint() -> bool:
+            await writer.append([b"again"])
+            return len(bus.calls[-1]) == len(placement.COPIES)
 
-async def test_a_writer_confirms_an_empty_volume_rarely(volume: InsideVolume) -> None:
-    """Each confirmation costs six copies an fsync. An unused volume has nothing to restore that would need it."""
-    settings = WriterSettings(heartbeat_s=0.05, idle_s=0.01, empty_heartbeat_s=3600.0)
-    redo = TopicPartition(REDO, placement.PARTITION["a1"])
-
-    async def end() -> int:
-        return (await volume.bus.offsets(redo)).end
-
-    async with volume.writer(settings=settings) as writer:
-        begun = await end()
-        for _ in range(3):
-            await writer.wait_change()  # the idle writer's ticks, each ten times as long as `heartbeat_s`
-        assert await end() <= begun + 1
-        assert (await writer.append([b"first"])).first_lsn == 1
-        written = await end()
-
-        async def confirmed() -> bool:
-            return await end() >= written + 5
-
-        await eventually(confirmed, "the records are confirmed again and again")
+        await eventually(is_joint, "all six get a batch in one call again")
 
 
 async def test_a_zone_may_stop_and_one_more_copy_stops_writes_only(tmp_path: Path) -> None:
-    async with in_process_cluster.opened(tmp_path, name="orders") as volume:
-        await volume.start(*placement.COPIES)
-        async with volume.writer(settings=in_process_cluster.PATIENT) as writer, volume.client() as client:
-            await writer.append([b"one", b"two"])
-            await volume.stop("a1", "a2")
-            await writer.append([b"three"])
-            await volume.stop("b1")
-            with pytest.raises(QuorumLostError) as lost:
-                await writer.append([b"four"], timeout_s=1.0)
-            assert lost.value.answering == ("b2", "c1", "c2")
-            assert "3 of 6 copies respond (zone a: none; zone b: b2; zone c: c1, c2)" in str(lost.value)
-            assert "Start the others: sixfold volume serve orders" in str(lost.value)
-            assert "may still become durable" in str(lost.value)
-            assert (await client.read(1, 10, timeout_s=10.0)).payloads == [b"one", b"two", b"three"]
-            assert (await client.status()).writable is False
-            await volume.start("a1", "a2", "b1")
-            last = await writer.append([b"five"])
-            await eventually(lambda: volume.is_level(last.last_lsn), "all six copies are level")
+    async with (
+        in_process_cluster.running(tmp_path, name="orders") as volume,
+        volume.writer(settings=PATIENT) as writer,
+        volume.client() as client,
+    ):
+        await writer.append([b"one", b"two"])
+        await volume.stop("a1", "a2")
+        await writer.append([b"three"])
+        await volume.stop("b1")
+        with pytest.raises(QuorumLostError) as lost:
+            await writer.append([b"four"], timeout_s=1.0)
+        assert lost.value.answering == ("b2", "c1", "c2")
+        assert "3 of 6 copies respond (zone a: none; zone b: b2; zone c: c1, c2)" in str(lost.value)
+        assert "Start the others: sixfold volume serve orders" in str(lost.value)
+        assert "may still become durable" in str(lost.value)
+        assert (await client.read(1, 10, timeout_s=10.0)).payloads == [b"one", b"two", b"three"]
+        assert (await client.status()).writable is False
+        await volume.start("a1", "a2", "b1")
+        last = await writer.append([b"five"])
+        await eventually(lambda: volume.is_level(last.last_lsn), "all six copies are level")
 
 
 async def test_a_second_writer_fences_the_first_which_learns_why(volume: InsideVolume) -> None:

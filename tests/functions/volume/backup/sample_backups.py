@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import random
 from collections.abc import AsyncIterator, Iterable, Iterator
 from pathlib import Path
 
 from tests.functions.volume.in_process_cluster import InsideVolume
 from tests.functions.volume.sample_events import E1
-from tests.simulation.backups import LossyStore
 from tests.support.object_store import MemoryStore
 
 from sixfold import clock as clocks
@@ -83,26 +81,6 @@ async def chunks(*given: bytes) -> AsyncIterator[bytes]:
 async def read(owner: Snapshots, lsn: int) -> bytes:
     """The whole snapshot at `lsn`."""
     return b"".join([part async for part in owner.read(await owner.get(lsn))])
-
-
-class FlakyStore(LossyStore):
-    """Objects of a store that fails now and then."""
-
-    def __init__(self, rng: random.Random) -> None:
-        super().__init__()
-        self.rng = rng
-        self.failing = 0.0
-        """Chance that a call fails."""
-        self.failures = 0
-
-    def fail(self) -> None:
-        if self.rng.random() < self.failing / 2:
-            self.failures += 1
-            raise object_store.StoreError("the connection was lost")
-
-    def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
-        self.fail()
-        return super().read(name, start, size)
 
 
 def service(volume: InsideVolume, kept: archive.Archive) -> uploader.BackupService:

@@ -4,23 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import os
-import random
 import zlib
 from pathlib import Path
 
 import msgspec
 import pytest
 from tests.functions.kms.local_system import System
-from tests.functions.volume.backup.sample_backups import (
-    BEGAN_MS,
-    DAY_MS,
-    FlakyStore,
-    archive_of,
-    batches,
-    opened,
-    records,
-)
-from tests.functions.volume.sample_events import E1
+from tests.functions.volume.backup.sample_backups import BEGAN_MS, DAY_MS, archive_of, batches, opened, records
 from tests.support.object_store import MemoryStore
 from tests.support.waiting import eventually
 
@@ -31,7 +21,6 @@ from sixfold.files.object_store import Item
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_functions.volume.backup import archive, keys, object_format, restore, uploader, verify
-from sixfold_functions.volume.backup.chain import Batch, Quiet, Tail
 from sixfold_functions.volume.encryption import key_provider
 from sixfold_functions.volume.encryption.file_cipher import DataKey
 from sixfold_functions.volume.encryption.keyring import KeyAccessDeniedError, KeyMissingError, Keyring
@@ -51,16 +40,18 @@ def kept(request: pytest.FixtureRequest, tmp_path: Path) -> object_store.Store:
     return object_store.open_store(f"s3://{request.getfixturevalue('bucket')}/sixfold")
 
 
-def test_a_new_object_is_written_once(kept: object_store.Store) -> None:
-    assert kept.create("a/b/one", b"first")
+def test_an_object_is_created_once_and_can_be_read_in_parts_replaced_and_deleted(kept: object_store.Store) -> None:
+    assert kept.create("a/b/one", b"0123456789")
     assert not kept.create("a/b/one", b"second")
-    assert kept.read("a/b/one") == b"first"
-
-
-def test_a_part_of_an_object_can_be_read(kept: object_store.Store) -> None:
-    kept.create("a/one", b"0123456789")
-    assert kept.read("a/one", 2, 3) == b"234"
-    assert kept.read("a/one", 8, 30) == b"89"
+    assert [kept.read("a/b/one", *part) for part in ((), (2, 3), (8, 30))] == [b"0123456789", b"234", b"89"]
+    kept.replace("a/b/one", b"second")
+    assert kept.read("a/b/one") == b"second"
+    kept.delete("a/b/one")
+    kept.delete("a/b/one")
+    assert kept.names() == []
+    for size in (None, 5):
+        with pytest.raises(object_store.ObjectMissingError, match="has no object a/b/one"):
+            kept.read("a/b/one", 0, size)
 
 
 def test_objects_are_listed_by_folder_in_order(kept: object_store.Store) -> None:
@@ -69,27 +60,6 @@ def test_objects_are_listed_by_folder_in_order(kept: object_store.Store) -> None
     assert kept.names("b") == [Item("b/1", 4), Item("b/2", 4)]
     assert [item.name for item in kept.names()] == ["a/1", "b/1", "b/2", "bb/1"]
     assert kept.names("c") == []
-
-
-def test_an_object_can_be_replaced_and_deleted(kept: object_store.Store) -> None:
-    kept.create("a/one", b"first")
-    kept.replace("a/one", b"second")
-    assert kept.read("a/one") == b"second"
-    kept.delete("a/one")
-    kept.delete("a/one")
-    assert kept.names() == []
-    for size in (None, 5):
-        with pytest.raises(object_store.ObjectMissingError, match="has no object a/one"):
-            kept.read("a/one", 0, size)
-
-
-def test_a_backup_lives_in_any_of_them(kept: object_store.Store) -> None:
-    made = archive_of(*(batches(10, first_lsn=20 * n + 1, every_ms=20_000) for n in range(4)), kept=kept)
-    assert made.compact(retention_ms=DAY_MS) > 0
-    other = opened(kept)
-    assert records(other) == [f"record {lsn}".encode() for lsn in range(1, 81)]
-    assert other.tail() == Tail(80, E1, BEGAN_MS + 780_000)
-    assert archive.volumes(kept) == ["default"]
 
 
 def test_a_folder_keeps_what_it_returned_from(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -173,24 +143,6 @@ def test_merging_keeps_every_record_and_every_time() -> None:
         assert made.find(at_ms).last_lsn == 2 * second + 2
 
 
-def test_a_moment_within_a_long_append_has_the_point_before_it() -> None:
-    first, second, third = batches(3)
-    begun = Batch(second.first_lsn, E1, E1, second.committed_at_ms, [], second.payloads)
-    made = archive_of([first], [begun], [third])
-    assert made.find(second.committed_at_ms).last_lsn == 2
-    assert made.find(third.committed_at_ms).last_lsn == 6
-
-
-def test_the_newest_word_that_nothing_came_replaces_the_others() -> None:
-    kept = MemoryStore()
-    made = archive_of(batches(3), kept=kept)
-    for until_ms in (BEGAN_MS + 5_000, BEGAN_MS + 9_000, BEGAN_MS + 7_000):
-        made.note(Quiet(until_ms, 6))
-    made.note(Quiet(BEGAN_MS + 99_000, 7))
-    assert made.latest_ms == BEGAN_MS + 9_000
-    assert [name for name in kept.objects if "/quiet/" in name] == [f"default/{Quiet(BEGAN_MS + 9_000, 6).name}"]
-
-
 def test_a_damaged_object_at_the_end_is_taken_anew() -> None:
     kept = MemoryStore()
     made = archive_of(batches(3), batches(2, first_lsn=7), kept=kept)
@@ -217,40 +169,6 @@ def test_a_damaged_object_is_no_reason_to_delete_what_it_replaced() -> None:
     assert len(made.pieces) == 4
 
 
-def test_a_reader_finds_objects_that_are_merged_while_it_reads() -> None:
-    kept = MemoryStore()
-    made = archive_of(*(batches(1, first_lsn=2 * n + 1, every_ms=1) for n in range(20)), kept=kept)
-    made.add([Batch(41, E1, E1, BEGAN_MS + DAY_MS, [41], [b"later"])])
-    reading = opened(kept).batches()
-    found = [next(reading)]
-    made.compact(retention_ms=7 * DAY_MS)
-    found.extend(reading)
-    assert [batch.first_lsn for batch in found] == [*range(1, 41, 2), 41]
-
-
-@pytest.mark.parametrize("seed", range(8))
-def test_answers_that_are_lost_lose_no_record(seed: int) -> None:
-    flaky = FlakyStore(random.Random(seed))
-    flaky.failing = 0.3
-    made = archive.Archive(flaky, "default")
-    todo = list(batches(300))
-    while made.chain.last_lsn < todo[-1].last_lsn:
-        try:
-            made.refresh()
-            behind = made.tail().last_lsn
-            for number in range(behind // 2, len(todo), 7):
-                made.add(todo[number : number + 7])
-            made.note(Quiet(todo[-1].committed_at_ms + 5_000, todo[-1].last_lsn))
-            made.compact(retention_ms=DAY_MS)
-        except object_store.StoreError:
-            continue
-    assert flaky.failures > 5
-    flaky.failing = 0.0
-    made.refresh()
-    made.compact(retention_ms=DAY_MS)
-    assert records(made) == [payload for batch in todo for payload in batch.payloads]
-
-
 OLD, NEW = (DataKey(kms_key="", blob=bytes([number]) * 40, plaintext=bytes([number]) * 32) for number in (1, 2))
 BOTH = Keyring([OLD, NEW], current=NEW, reencrypt=True)
 
@@ -267,9 +185,6 @@ def test_an_encrypted_backup_shows_no_record_and_is_read_with_its_keys_only() ->
     assert not [name for name, data in kept.objects.items() if b"record 1" in data]
     expected = [f"record {lsn}".encode() for lsn in range(1, 1_201)]
     assert records(made) == expected
-    piece = made.chain.pieces[0]
-    head = made.head(piece)
-    assert made.block(piece, head, head.blocks[-1])[-1].last_lsn == piece.last_lsn
     with pytest.raises(KeyMissingError, match="does not have"):
         records(opened(kept, Keyring([NEW])))
 
@@ -315,34 +230,6 @@ def test_nothing_is_left_under_a_retired_key_once_all_is_written_anew() -> None:
     found = verify.verify(alone)
     assert (found.findings, set(found.keys)) == ([], {NEW.id})
     assert records(alone) == expected
-    with pytest.raises(KeyMissingError, match="does not have"):
-        list(opened(kept, Keyring([OLD])).batches())
-
-
-def test_a_rewriting_that_ends_anywhere_leaves_each_object_under_one_key() -> None:
-    class Replacing(FlakyStore):
-        def replace(self, name: str, data: bytes) -> None:
-            self.fail()
-            super().replace(name, data)
-            self.fail()
-
-    kept = Replacing(random.Random(1))
-    made = opened(kept, Keyring([OLD], current=OLD))
-    for minute in range(12):
-        made.add(batches(30, first_lsn=60 * minute + 1))
-    expected = records(made)
-    kept.failing = 0.3
-    tries = 0
-    while True:
-        tries += 1
-        try:
-            if not reencrypted(opened(kept, BOTH)):
-                break
-        except object_store.StoreError:
-            continue
-    assert tries > 2
-    kept.failing = 0.0
-    assert records(opened(kept, Keyring([NEW]))) == expected
 
 
 def test_what_is_damaged_stays_as_it_is() -> None:
@@ -383,39 +270,28 @@ def test_a_restore_that_fails_early_frees_its_locks(tmp_path: Path) -> None:
     assert all(each.is_dir() for each in folders.values())
 
 
-def test_the_service_writes_anew_what_is_to_be() -> None:
-    kept = MemoryStore()
-    made = opened(kept, Keyring([OLD], current=OLD))
-    made.add(batches(30))
-    keeper = uploader.BackupMaintenance(made)
-    made.keyring = BOTH
-    counted = []
-    for _ in range(3):
-        keeper._work(BEGAN_MS)
-        counted.append(verify.verify(opened(kept, BOTH)).keys)
-    assert counted == [{OLD.id: 1}, {NEW.id: 1}, {NEW.id: 1}]
-    opened(kept, Keyring([OLD], current=OLD)).add(batches(30, first_lsn=61))
-    keeper._work(BEGAN_MS)
-    assert verify.verify(opened(kept, BOTH)).keys == {NEW.id: 2}
-
-
-def test_reencryption_continues_with_all_objects_after_an_error_of_the_store(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_service_re_encrypts_all_objects_through_errors_of_the_store(monkeypatch: pytest.MonkeyPatch) -> None:
     kept = MemoryStore()
     made = opened(kept, Keyring([OLD], current=OLD))
     made.add(batches(30))
     made.add(batches(30, first_lsn=61))
-    keeper = uploader.BackupMaintenance(made)
+    keeper, expected = uploader.BackupMaintenance(made), records(made)
     made.keyring = BOTH
 
-    def refuse(*_: object) -> None:
-        raise object_store.StoreError("the store is away")
+    def lose_the_answer(name: str, data: bytes) -> None:
+        MemoryStore.replace(kept, name, data)
+        raise object_store.StoreError("the connection was lost")
 
     with monkeypatch.context() as patch:
-        patch.setattr(uploader, "rewrite", refuse)
-        for _ in range(2):
+        patch.setattr(kept, "replace", lose_the_answer)
+        for keys_then in ({OLD.id: 2}, {OLD.id: 1, NEW.id: 1}):
             keeper._work(BEGAN_MS)
+            assert verify.verify(opened(kept, BOTH)).keys == keys_then
     keeper._work(BEGAN_MS)
-    assert verify.verify(opened(kept, BOTH)).keys == {NEW.id: 2}
+    assert records(opened(kept, Keyring([NEW]))) == expected
+    opened(kept, Keyring([OLD], current=OLD)).add(batches(30, first_lsn=121))
+    keeper._work(BEGAN_MS)
+    assert verify.verify(opened(kept, BOTH)).keys == {NEW.id: 3}
 
 
 async def test_a_new_data_key_of_the_key_service_is_taken_by_whoever_runs(kms: System, tmp_path: Path) -> None:

@@ -32,7 +32,6 @@ from sixfold_functions.volume.backup import archive, uploader, verify
 from sixfold_functions.volume.backup import restore as building
 from sixfold_functions.volume.backup.archive import Archive
 from sixfold_functions.volume.backup.chain import Batch, Quiet
-from sixfold_functions.volume.cli import nodes
 from sixfold_functions.volume.disk import OsDisk
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.storage import ancestor
@@ -49,41 +48,27 @@ def backup(tmp_path: Path) -> Backup:
     return lambda: opened(tmp_path / "backups")
 
 
-def numbers(first: int, last: int) -> list[bytes]:
-    return [b"%d" % number for number in range(first, last)]
+async def test_what_is_acknowledged_reaches_the_backup_without_a_zone_and_after_errors_of_the_store(
+    volume: InsideVolume, backup: Backup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    written, create = [b"%d" % number for number in range(20)], object_store.FolderStore.create
 
+    def lose_the_answer(self: object_store.FolderStore, name: str, data: bytes) -> bool:
+        create(self, name, data)
+        raise object_store.StoreError("the connection was lost")
 
-async def test_what_is_acknowledged_is_soon_in_the_backup(volume: InsideVolume, backup: Backup) -> None:
+    monkeypatch.setattr(object_store.FolderStore, "create", lose_the_answer)
     async with backing_up(volume, backup()):
-        await volume.append_each(numbers(0, 20))
+        await volume.append_each(written[:10])
+        monkeypatch.setattr(object_store.FolderStore, "create", create)
         await volume.stop("c1", "c2")
         async with volume.writer("second") as writer:
-            for record in numbers(20, 40):
-                await writer.append([record])
-            await eventually(lambda: backup().chain.last_lsn >= 40, "all is in the backup")
-    assert records(backup()) == numbers(0, 40)
-    assert verify.verify(backup()).findings == []
+            await writer.append(written[10:])
+            await eventually(lambda: backup().chain.last_lsn >= 20, "all is in the backup")
+    assert (records(backup()), verify.verify(backup()).findings) == (written, [])
     async with volume.client() as client:
         found = await verify.compare(volume.bus, backup(), placement.COPIES, client.reader, volume.registry)
     assert found == (["a1", "a2", "b1", "b2"], [])
-
-
-async def test_a_store_is_waited_for(volume: InsideVolume, backup: Backup, monkeypatch: pytest.MonkeyPatch) -> None:
-    create, away = object_store.FolderStore.create, True
-
-    def failing(self: object_store.FolderStore, name: str, data: bytes) -> bool:
-        done = create(self, name, data)
-        if away:
-            raise object_store.StoreError("the connection was lost")
-        return done
-
-    monkeypatch.setattr(object_store.FolderStore, "create", failing)
-    async with backing_up(volume, backup()) as task:
-        await volume.append_each(numbers(0, 30))
-        away = False
-        await eventually(lambda: backup().chain.last_lsn >= 30, "all is in the backup")
-        assert not task.done()
-    assert records(backup()) == numbers(0, 30)
 
 
 @pytest.mark.parametrize("count", [1, 5])
@@ -93,8 +78,7 @@ async def test_a_backup_of_another_volume_with_the_same_name_is_left_alone(
     async with backing_up(volume, backup()):
         await volume.append_each([b"old"] * 3)
         await eventually(lambda: backup().chain.last_lsn >= 3, "all is in the backup")
-    async with in_process_cluster.opened(tmp_path / "new") as other:
-        await other.start(*placement.COPIES)
+    async with in_process_cluster.running(tmp_path / "new") as other:
         await other.append_each([b"new"] * count)
         async with backing_up(other, backup()) as task:
             with pytest.raises(uploader.OtherVolumeError, match="another volume named default"):
@@ -129,7 +113,7 @@ async def test_trimmed_volumes_restore(
                     await writer.append(records)
 
             async def have_let_go() -> bool:
-                await write(20)
+                await write(10)
                 await retention.trim(bus, volume.name, writer.durable_lsn, clock=CLOCK)
                 async with volume.client() as client:
                     answers = await client.reader.ask_all()
@@ -150,11 +134,6 @@ async def test_trimmed_volumes_restore(
             async with volume.client() as client:
                 found = await verify.compare(bus, backup(), placement.COPIES, client.reader, volume.registry)
                 assert (sorted(found[0]), found[1]) == (sorted(placement.COPIES), []), "what is gone is no fault"
-                begun = await nodes.begin(client, "a2", undo=False, timeout_s=30.0)
-                await volume.start(begun.replacement)
-                await nodes.watch(client, begun, clock=CLOCK)
-                answer = await client.reader.ask(begun.replacement)
-            assert answer.compacted_lsn > 0
         await volume.close()
 
         await building.new_volume(bus, backup(), at_ms, volume=again.name, registry=volume.registry, clock=CLOCK)
@@ -215,31 +194,6 @@ async def test_a_new_volume_has_the_past(past: Archive, again: InsideVolume, bui
         assert await again.read(copy) == [*said(20), b"new", b"new"]
 
 
-def logs(volume: InsideVolume) -> dict[str, list[tuple[int, bytes]]]:
-    """Each copy's stored batches, with their epochs."""
-    found = {}
-    for copy in placement.COPIES:
-        opened = StorageNode(OsDisk(), volume.folder(copy), volume="again", name=copy, registry=REGISTRY)
-        opened.open(1)
-        node = opened.node
-        assert (node.epoch, node.commit_lsn) == (node.log_epoch, node.prefix.complete_lsn)
-        found[copy] = [(node.epoch, opened.value(place)) for place in opened.places(1, node.commit_lsn)]
-        opened.close()
-    return found
-
-
-async def test_all_six_copies_agree_byte_for_byte(past: Archive, again: InsideVolume) -> None:
-    await restore(again, past)
-    together = logs(again)
-    for copy in placement.COPIES[::2]:
-        shutil.rmtree(again.folder(copy))
-        await again.start(copy)
-        await again.stop(copy)
-    assert logs(again) == together
-    assert len(together["a1"]) == 30
-    assert all(found == together["a1"] for found in together.values())
-
-
 async def test_a_log_is_made_as_a_whole(past: Archive, again: InsideVolume, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(building, "GROUP_BYTES", 100)
     learn, calls = StorageNode.apply_from_peer, 0
@@ -276,8 +230,8 @@ async def test_copies_without_the_past_are_never_taken_for_an_empty_volume(
     assert await again.read() == said(60)
     (tmp_path / "elsewhere").rename(tmp_path / "backups")
     await again.start(*placement.COPIES[:4])
-    async with again.writer() as writer:
-        assert (await writer.append([b"new"])).first_lsn == 61
+    await again.append_each([b"new"])
+    assert await again.read("a1") == await again.read("c1") == [*said(60), b"new"]
 
 
 async def test_a_copy_that_is_restored_again_after_appends_joins(past: Archive, again: InsideVolume) -> None:

@@ -80,34 +80,36 @@ async def test_the_nodes_delete_behind_a_snapshot_where_replicas_and_new_backups
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     in_process_cluster.collect_soon(monkeypatch, 20_000)
-    async with in_process_cluster.opened(tmp_path) as volume:
-        await volume.start(*placement.COPIES)
-        async with volume.writer(settings=in_process_cluster.PATIENT) as writer, volume.client() as client:
-            for _ in range(30):
-                await writer.append([bytes(2_000)])
-            await of(volume).save(25, chunks(b"state"))
+    async with (
+        in_process_cluster.running(tmp_path) as volume,
+        volume.writer(settings=in_process_cluster.PATIENT) as writer,
+        volume.client() as client,
+    ):
+        for _ in range(30):
+            await writer.append([bytes(2_000)])
+        await of(volume).save(25, chunks(b"state"))
 
-            async def have_deleted() -> bool:
-                await writer.append([b"later"])
-                deleted = [answer.compacted_lsn for answer in (await client.reader.ask_all()).values()]
-                assert all(lsn < 25 for lsn in deleted)
-                return len(deleted) == 6 and all(deleted)
+        async def have_deleted() -> bool:
+            await writer.append([b"later"])
+            deleted = [answer.compacted_lsn for answer in (await client.reader.ask_all()).values()]
+            assert all(lsn < 25 for lsn in deleted)
+            return len(deleted) == 6 and all(deleted)
 
-            async with backing_up(volume, opened(tmp_path / "backups")):
-                await eventually(have_deleted, "all copies have deleted records", 60.0)
-            assert opened(tmp_path / "backups").start_lsn == 0, "the restore window needs the log"
-            seen: list[bytes] = []
+        async with backing_up(volume, opened(tmp_path / "backups")):
+            await eventually(have_deleted, "all copies have deleted records", 60.0)
+        assert opened(tmp_path / "backups").start_lsn == 0, "the restore window needs the log"
+        seen: list[bytes] = []
 
-            async def load(snapshot: Snapshot, parts: AsyncIterator[bytes]) -> None:
-                seen.extend([part async for part in parts])
+        async def load(snapshot: Snapshot, parts: AsyncIterator[bytes]) -> None:
+            seen.extend([part async for part in parts])
 
-            async with of(volume).replica(load=load, apply=lambda point: seen.extend(point.records)) as replica:
-                await replica.reached(31, timeout_s=60.0)
-            assert seen[:7] == [b"state", *[bytes(2_000)] * 5, b"later"]
+        async with of(volume).replica(load=load, apply=lambda point: seen.extend(point.records)) as replica:
+            await replica.reached(31, timeout_s=60.0)
+        assert seen[:7] == [b"state", *[bytes(2_000)] * 5, b"later"]
 
-            await of(volume, str(tmp_path / "other")).save(30, chunks(b"state"))
-            async with backing_up(volume, opened(tmp_path / "other")):
-                await eventually(lambda: opened(tmp_path / "other").chain.last_lsn > 30, "the new backup has begun")
+        await of(volume, str(tmp_path / "other")).save(30, chunks(b"state"))
+        async with backing_up(volume, opened(tmp_path / "other")):
+            await eventually(lambda: opened(tmp_path / "other").chain.last_lsn > 30, "the new backup has begun")
     assert records(opened(tmp_path / "other"))[:2] == [bytes(2_000), b"later"]
     assert verify.verify(opened(tmp_path / "other")).findings == []
 

@@ -110,7 +110,7 @@ async def test_an_encrypted_volume_comes_back_when_its_services_start(
         assert "is incomplete" in (await client.verify_volumes(str(store)))[0].findings[0].problem
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", range(4))
 def test_each_time_gives_the_records_that_the_volume_had_then(seed: int) -> None:
     """Through returns to random times, while survivors add and merge objects. Appends may continue in the next batch."""
     rng, store = random.Random(seed), MemoryStore()

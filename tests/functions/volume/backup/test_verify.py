@@ -30,27 +30,6 @@ def said(copy: str, lsn: int, heard_ms: int, *, settled: int | None = None, **mo
     return msgspec.structs.replace(ack, heard_ms=heard_ms, commit_lsn=lsn if settled is None else settled)
 
 
-def test_a_name_says_what_an_object_holds() -> None:
-    whole = piece(1, 20, level=2, size=7)
-    assert chain.piece(whole.name, 7) == whole
-    assert chain.quiet(Quiet(5, 20).name) == Quiet(5, 20)
-    assert chain.piece("redo/0/notes.txt", 7) is None
-    assert chain.quiet(whole.name) is None
-
-
-def test_names_are_in_the_order_of_records() -> None:
-    pieces = [piece(first, first + 9) for first in (1, 11, 101, 1_001, 10_001)]
-    assert sorted(pieces, key=lambda each: each.name) == pieces
-
-
-def test_a_whole_is_made_of_the_largest_objects_and_ends_at_a_gap() -> None:
-    pieces = [piece(1, 10), piece(1, 30, level=1), piece(11, 20), piece(21, 35), piece(36, 40), piece(50, 60)]
-    found = chain.chain(pieces)
-    assert [(each.first_lsn, each.last_lsn) for each in found.pieces] == [(1, 30), (21, 35), (36, 40)]
-    assert (found.last_lsn, found.beyond) == (40, [piece(50, 60)])
-    assert chain.chain([piece(5, 9)]).last_lsn == 0
-
-
 def test_only_what_no_recovery_can_change_is_taken() -> None:
     stored = [events.batch(1, 2), events.batch(3, 5), events.batch(6, 6)]
     assert [each.last_lsn for each in Tail().taken(stored, 5)] == [2, 5]
@@ -69,6 +48,7 @@ def test_a_quiet_time_is_promised_by_a_quorum_and_by_a_copy_that_lacks_nothing()
     assert chain.promise(level[:3]) is None
     behind = [said(copy, 9, 400) for copy in ("c1", "c2")]
     assert chain.promise([*level[:3], *behind]) == Quiet(399, 9)
+    assert chain.promise([*level, said("c2", 9, 10, epoch=E2)]) is None, "a newer epoch has begun"
 
 
 def test_while_a_copy_is_replaced_a_quiet_time_needs_a_quorum_of_each_set() -> None:
@@ -97,11 +77,6 @@ def test_a_copy_that_may_lack_a_record_promises_nothing(word: VolumeNodeAcknowle
     assert chain.promise([word, *others]) is None
 
 
-def test_a_promise_of_an_older_epoch_is_worth_nothing() -> None:
-    old = [said(copy, 9, 1_000) for copy in ("a1", "a2", "b1", "b2", "c1")]
-    assert chain.promise([*old, said("c2", 9, 10, epoch=E2)]) is None
-
-
 def test_the_latest_restorable_time_counts_only_for_what_was_taken() -> None:
     whole = chain.chain([piece(1, 10, ms=5_000)])
     assert chain.latest_ms(whole, []) == 5_000
@@ -113,15 +88,14 @@ def test_the_latest_restorable_time_counts_only_for_what_was_taken() -> None:
 def test_neighbours_are_merged_once_their_time_is_over() -> None:
     begin = BEGAN_MS // DAY_MS * DAY_MS
     pieces = [piece(n + 1, n + 1, ms=begin + n * MINUTE_MS) for n in range(70)]
-    whole = chain.chain(pieces)
-    found = chain.merges(whole, begin + 4 * MINUTE_MS, retention_ms=7 * DAY_MS)
-    assert found == []
-    found = chain.merges(whole, begin + 11 * MINUTE_MS, retention_ms=7 * DAY_MS)
-    assert [(each.level, len(each.pieces)) for each in found] == [(1, 5), (1, 5)]
-    found = chain.merges(whole, begin + HOUR_MS + 1, retention_ms=7 * DAY_MS)
-    assert [(each.level, len(each.pieces)) for each in found] == [(2, 60)]
-    found = chain.merges(whole, begin + 9 * DAY_MS, retention_ms=7 * DAY_MS)
-    assert [(each.level, len(each.pieces)) for each in found] == [(3, 70)]
+    for later_ms, merged in (
+        (4 * MINUTE_MS, []),
+        (11 * MINUTE_MS, [(1, 5), (1, 5)]),
+        (HOUR_MS + 1, [(2, 60)]),
+        (9 * DAY_MS, [(3, 70)]),
+    ):
+        found = chain.merges(chain.chain(pieces), begin + later_ms, retention_ms=7 * DAY_MS)
+        assert [(each.level, len(each.pieces)) for each in found] == merged
 
 
 def test_objects_are_merged_up_to_a_size() -> None:
@@ -149,17 +123,6 @@ def backed_up() -> tuple[MemoryStore, list[str]]:
 
 def verified(kept: object_store.Store) -> verify.Verified:
     return verify.verify(archive.Archive(kept, "default"))
-
-
-def test_a_sound_backup_has_nothing_to_complain_of() -> None:
-    kept, _ = backed_up()
-    other = archive_of(kept=kept)
-    other.add(batches(3, first_lsn=41))
-    other.note(Quiet(BEGAN_MS + DAY_MS, 46))
-    found = verified(kept)
-    assert (found.findings, found.last_lsn, found.objects) == ([], 46, 5)
-    other.compact(retention_ms=DAY_MS)
-    assert (verified(kept).findings, verified(kept).objects) == ([], 1)
 
 
 def flipped(data: bytes, position: int) -> bytes:
@@ -237,6 +200,13 @@ def test_a_lost_end_is_noticed_by_the_word_that_speaks_of_it() -> None:
     assert found.problem == "states that records up to LSN 40 were backed up, but the newest ones are missing"
 
 
+def test_a_stranger_among_the_objects_is_noticed() -> None:
+    kept, _ = backed_up()
+    assert (verified(kept).findings, verified(kept).last_lsn, verified(kept).objects) == ([], 40, 4)
+    kept.create("default/redo/notes.txt", b"hello")
+    assert [each.object for each in verified(kept).findings] == ["redo/notes.txt"]
+
+
 def test_two_objects_that_contradict_each_other_are_noticed() -> None:
     kept, _ = backed_up()
     found = list(batches(10))
@@ -247,9 +217,3 @@ def test_two_objects_that_contradict_each_other_are_noticed() -> None:
     head, data = writing.done()
     kept.objects[f"default/{head.piece(1).name}"] = data
     assert any("has other records than another object" in each.problem for each in verified(kept).findings)
-
-
-def test_a_stranger_among_the_objects_is_noticed() -> None:
-    kept, _ = backed_up()
-    kept.create("default/redo/notes.txt", b"hello")
-    assert [each.object for each in verified(kept).findings] == ["redo/notes.txt"]
