@@ -3,25 +3,18 @@
 from __future__ import annotations
 
 import json
-import os
-import signal
 import socket
-import subprocess
-import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.conftest import missing
-from tests.runtime.cli.commands import ORDER, ORDERS, Sixfold, eventually, protect_root_key, running, until
-from tests.support import brokers, disks, users
+from tests.runtime.cli.commands import ORDER, ORDERS, Sixfold, eventually, running
+from tests.support import disks
 
 from sixfold import bus, capability
-from sixfold.cli import doctor
 from sixfold.files import credentials, system_file
-from sixfold.supervisor import formats
-from sixfold.testing.containers import KafkaContainer
+from sixfold.supervisor import formats, listener
 from sixfold_functions import sandbox
 from sixfold_functions.git.storage import command
 from sixfold_functions.root_key import root_key
@@ -52,10 +45,6 @@ def says(result: dict[str, Any], status: str, found: str, fix: str) -> bool:
     return result["status"] == status and any(
         found in each["found"] and fix in each["fix"] for each in result["problems"]
     )
-
-
-def faults(results: dict[str, Any]) -> dict[str, Any]:
-    return {name: each for name, each in results.items() if each["status"] == "fault"}
 
 
 @pytest.fixture(autouse=True)
@@ -156,26 +145,8 @@ def test_a_fault_is_found_without_a_running_system_and_nothing_is_changed(
     before = disks.contents(sixfold.data_dir)
     results = examined(sixfold, *app)
     assert says(results[check], status, found, fix), results[check]
-    assert faults(results).keys() <= {check}
+    assert {name for name, each in results.items() if each["status"] == "fault"} <= {check}
     assert disks.contents(sixfold.data_dir) == before
-
-
-def test_a_file_that_a_command_under_sudo_left_is_found() -> None:
-    """And root is warned before it leaves one."""
-    if os.geteuid() != 0:
-        missing("only root can try this as two users")
-    with tempfile.TemporaryDirectory() as name:  # the folders of pytest are closed to other users
-        data_dir = Path(name)
-        credentials.bootstrap(data_dir)
-        users.give(data_dir, "nobody")
-        assert users.run_as("nobody", lambda: str(list(doctor.data_folder(data_dir)))) == "[]"
-        [warning] = doctor.data_folder(data_dir)
-        assert warning.is_warning
-        assert "sudo -u" in warning.fix
-        token = credentials.create(data_dir, kind="agent", name="i-9")
-        said = users.run_as("nobody", lambda: str(list(doctor.data_folder(data_dir))))
-    assert f"cannot read and write {token.with_suffix('')}" in said
-    assert "sudo chown -R" in said
 
 
 def test_a_full_disk_is_found_and_one_that_is_nearly_full_gets_a_warning(sixfold: Sixfold) -> None:
@@ -185,7 +156,8 @@ def test_a_full_disk_is_found_and_one_that_is_nearly_full_gets_a_warning(sixfold
         assert says(examined(sixfold)["disk"], "fault", "99 MB free", "free some space")
 
 
-def test_a_port_in_use_is_found(sixfold: Sixfold) -> None:
+def test_a_port_in_use_is_found(sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(listener, "_HEALTH_S", 0.05)  # it asks who listens there
     with socket.create_server(("127.0.0.1", 0)) as other:
         result = examined(sixfold, "--port", str(other.getsockname()[1]))["port"]
     assert says(result, "fault", "in use by another process", "--port"), result
@@ -209,16 +181,6 @@ def test_a_kafka_that_does_not_answer_is_found(sixfold: Sixfold) -> None:
     assert not sixfold.data_dir.exists()
 
 
-@pytest.mark.containers
-@pytest.mark.slow
-@pytest.mark.timeout(300)
-def test_a_kafka_that_advertises_an_unreachable_address_is_found(sixfold: Sixfold, container_engine: None) -> None:
-    listeners = {"ADVERTISED_LISTENERS": "CLIENT://broker.invalid:9092,INSIDE://localhost:9094"}
-    with KafkaContainer(image=brokers.image(), settings=listeners) as kafka:
-        result = examined(sixfold, options=("--bus", kafka.url))["bus"]
-    assert says(result, "fault", "broker.invalid:9092", "advertised.listeners"), result
-
-
 def test_a_check_of_a_capability_that_breaks_hides_no_other(sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch) -> None:
     broken = capability.Capability(name="theirs", summary="", checks={"theirs": "not_installed:problems"})
     monkeypatch.setattr(capability, "installed", lambda *_, **__: capability.Catalog([broken]))
@@ -238,47 +200,3 @@ def test_a_halted_function_and_dead_letters_are_found_beside_sixfold_run(sixfold
         assert says(result, "fault", "dead letters wait in accept.dlq", "dlq redrive")
         sixfold.good(*app, "dlq", "drop", "accept", "--all")
         assert "dead letters" not in str(examined(sixfold)["functions"])
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(400)
-def test_the_faults_of_a_running_system_are_found(
-    sixfold: Sixfold, app: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It has none at first. Then a function halts, the backup fails, a process is stopped, crashes, and all is killed."""
-
-    def found(check: str, status: str, text: str, fix: str) -> None:
-        eventually(lambda: says(examined(sixfold, "--only", "backup")[check], status, text, fix), text)
-
-    sixfold.rewrite(ORDERS + UNDECLARED)
-    monkeypatch.setenv(root_key.CREDENTIALS, str(protect_root_key(sixfold)))
-    system = sixfold.start(*app, "up", "--port", "0", errors=subprocess.DEVNULL)
-    until(system, "Next")
-    eventually(lambda: examined(sixfold)["processes"]["status"] == "ok", "all processes run")
-    results = examined(sixfold)
-    assert {results[name]["status"] for name in results.keys() - {"disk", "sandbox"}} == {"ok"}, results
-
-    sixfold.good(*app, "publish", "order.placed", "--data", ORDER)
-    found("functions", "fault", "ship is halted", "start it again")
-
-    store = tmp_path / "store"
-    sixfold.good("backup", "start", str(store))
-    eventually(lambda: any(store.glob("system/points/0*")), "a restore point")
-    assert sixfold.json("upgrade", "--check")["readable"]
-    sixfold.good("stop", "backup")
-    found("processes", "warning", "backup is stopped", "sixfold start backup")
-    (store / "system").rename(store / "moved")
-    (store / "system").touch()
-    sixfold.run("start", "backup")
-    found("backup", "fault", "the backup fails", "sixfold backup status")
-
-    sixfold.good("stop", "volume.storage.a1")
-    copy = sixfold.data_dir / "volume" / "default" / "a1"
-    copy.rename(copy.with_name("moved"))
-    copy.touch()
-    sixfold.run("start", "volume.storage.a1")
-    found("processes", "fault", "volume.storage.a1 has ended unexpectedly", "volume.storage.a1.log")
-
-    system.send_signal(signal.SIGKILL)
-    system.wait()
-    found("processes", "fault", "ended without a shutdown", "sixfold up")

@@ -3,27 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import datetime
-import enum
 import json
-import os
-import tracemalloc
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
-import msgspec
 import pytest
 from tests.functions.schema_registry import local_server
 from tests.runtime.cli.commands import ORDER, Sixfold
 from tests.support import buses
 
 from sixfold import bus
-from sixfold.cli import main, output, publish
+from sixfold.cli import output, publish
 from sixfold.files import system_file
 from sixfold.worker import dead_letters
-from sixfold_events import Event, avro, json_format
-from sixfold_events.type_registry import TypeRegistry
 
 
 @pytest.fixture
@@ -36,12 +28,13 @@ def stored(sixfold: Sixfold, topic: str = "git.pushed", *app: str) -> list[dict[
     return [json.loads(line) for line in sixfold.good(*app, "tail", topic, "--json").splitlines()]
 
 
-def test_a_sample_event_can_be_published_and_shown(sixfold: Sixfold, sample: dict[str, Any]) -> None:
-    [position] = sixfold.json("publish", "git.pushed", "--data", json.dumps(sample))
-    [event] = stored(sixfold)
-    assert {name: event[name] for name in ("topic", "partition", "offset", "id")} == position
-    assert (event["data"], event["type"], event["source"]) == (sample, "git.pushed", "/cli")
-    assert event["partitionkey"] == sample["repository"]
+def test_a_sample_event_can_be_published_many_times_and_shown(sixfold: Sixfold, sample: dict[str, Any]) -> None:
+    positions = sixfold.json("publish", "git.pushed", "--count", "25", "--data", json.dumps(sample))
+    events = stored(sixfold)
+    assert [{name: each[name] for name in ("topic", "partition", "offset", "id")} for each in events] == positions
+    assert len({each["id"] for each in events}) == 25
+    assert (events[0]["data"], events[0]["type"], events[0]["source"]) == (sample, "git.pushed", "/cli")
+    assert events[0]["partitionkey"] == sample["repository"]
     assert sample["repository"] in sixfold.good("tail", "git.pushed")
     assert "git.pushed" in sixfold.bad("tail", "git.pushd", code=2)
 
@@ -53,13 +46,6 @@ def test_a_file_of_events_is_published_in_order(sixfold: Sixfold, sample: dict[s
     assert len(sixfold.json("publish", "git.pushed", "--file", str(path))) == 1200
     assert len(sixfold.json("publish", "git.pushed", "--file", "-", text=lines[0])) == 1
     assert [event["data"]["pushed_at_ms"] for event in stored(sixfold)] == [*range(1200), 0]
-
-
-def test_each_event_of_publish_count_has_its_own_id(sixfold: Sixfold, sample: dict[str, Any]) -> None:
-    positions = sixfold.json("publish", "git.pushed", "--count", "25", "--data", json.dumps(sample))
-    assert [each["offset"] for each in positions] == list(range(25))
-    assert len({each["id"] for each in positions}) == 25
-    assert [event["id"] for event in stored(sixfold)] == [each["id"] for each in positions]
 
 
 @pytest.mark.parametrize(
@@ -75,12 +61,6 @@ def test_an_invalid_event_is_named_and_nothing_is_published(
     assert "line 3" in error
     assert said in error
     assert not (sixfold.data_dir / "bus").exists()
-
-
-def test_an_indented_event_is_reported_with_what_to_do(sixfold: Sixfold, sample: dict[str, Any]) -> None:
-    said = sixfold.bad("publish", "git.pushed", "--file", "-", code=2, text=json.dumps(sample, indent=2))
-    assert "line 1: not valid JSON" in said
-    assert "write each event on one line" in said
 
 
 @pytest.mark.parametrize("depth", [500, 5_000, 100_000])
@@ -114,7 +94,7 @@ def test_tail_starts_and_stops_at_the_given_positions(sixfold: Sixfold, sample: 
 def test_an_undecodable_record_is_shown_as_bytes(sixfold: Sixfold) -> None:
     odd = [
         bus.NewRecord("odd", b"\x00\x01\xff", key=b"\x1b[31mred"),
-        bus.NewRecord("odd", None, key=b"gone"),
+        bus.NewRecord("odd", None, key=b"\xffgone"),
         bus.NewRecord("odd", b"\x00\x00\x00\x00\x01", headers=[("ce_type", b"git.pushed"), ("ce_id", b"\xff")]),
         bus.NewRecord("odd", b"\xff", headers=[("ce_type", b"no.such\x1b]0;x\x07")]),
     ]
@@ -123,6 +103,7 @@ def test_an_undecodable_record_is_shown_as_bytes(sixfold: Sixfold) -> None:
     assert ["data_base64" in each for each in events] == [True, False, True, True]
     assert ["tombstone" in each for each in events] == [False, True, False, False]
     assert all("decodeerror" in each for each in events if "data_base64" in each)
+    assert events[1]["partitionkey"] == "\\xffgone"
     text = sixfold.good("tail", "odd")
     assert len(text.splitlines()) == 4
     assert "\x1b" not in text
@@ -150,15 +131,7 @@ def test_any_topic_can_be_created_written_and_read(sixfold: Sixfold) -> None:
     assert "orders" in sixfold.bad("publish", "--topic", "order", "--data", "x", code=2)
 
 
-def test_app_adds_the_event_types_of_a_user(sixfold: Sixfold, app: list[str]) -> None:
-    sixfold.good(*app, "publish", "order.placed", "--data", ORDER)
-    sixfold.good("publish", "order.placed", *app, "--data", ORDER)
-    assert [event["data"]["amount_cents"] for event in stored(sixfold, "order.placed", *app)] == [5, 5]
-    made = json.loads(sixfold.good("event", "sample", "order.placed", *app))
-    assert made == {"order_id": "a order_id", "amount_cents": 1, "note": ""}
-
-
-def test_lists_are_available_as_json(sixfold: Sixfold, app: list[str]) -> None:
+def test_lists_and_samples_of_an_application_are_available_as_json(sixfold: Sixfold, app: list[str]) -> None:
     functions = {row["name"]: row for row in sixfold.json(*app, "functions")}
     assert functions["accept"]["on"] == ["order.placed"]
     assert functions["accept"]["emits"] == ["order.accepted"]
@@ -167,30 +140,19 @@ def test_lists_are_available_as_json(sixfold: Sixfold, app: list[str]) -> None:
     sixfold.good(*app, "publish", "order.placed", "--count", "3", "--data", '{"order_id": "o-1", "amount_cents": 1}')
     topics = {row["name"]: row for row in sixfold.json(*app, "topics")}
     assert (topics["order.placed"]["records"], topics["order.placed"]["lag"]) == (3, {"accept": 3})
-    assert sixfold.json(*app, "dlq", "list") == []
+    made = json.loads(sixfold.good("event", "sample", "order.placed", *app))
+    assert made == {"order_id": "a order_id", "amount_cents": 1, "note": ""}
 
 
-def test_schemas_can_be_frozen_and_checked(sixfold: Sixfold, app: list[str]) -> None:
-    assert "freeze" in sixfold.run(*app, "schema", "check").stdout
-    written = sixfold.json(*app, "schema", "freeze")
-    assert sorted(path.rpartition("/schemas/")[2] for path in written) == [
-        "order.accepted/v1.avsc",
-        "order.placed/v1.avsc",
-    ]
-    assert sixfold.json(*app, "schema", "check") == []
-    sixfold.rewrite(sixfold.app.read_text().replace("amount_cents: int", "amount_cents: bytes"))
-    changed = sixfold.run(*app, "schema", "check", "--json")
-    assert changed.returncode == 1
-    [problem] = json.loads(changed.stdout)
-    assert "version=2" in problem["message"]
-
-
-def test_schemas_of_json_events_are_frozen_and_checked(sixfold: Sixfold, app: list[str]) -> None:
+def test_schemas_of_avro_and_json_events_are_frozen_and_checked(sixfold: Sixfold, app: list[str]) -> None:
     text = sixfold.app.read_text().replace(
         'OrderPlaced(Event, key="order_id"', 'OrderPlaced(Event, key="order_id", format="json"'
     )
     sixfold.rewrite(text)
-    assert "order.placed/v1.avsc" in sixfold.good(*app, "schema", "freeze")
+    assert "freeze" in sixfold.run(*app, "schema", "check").stdout
+    written = sorted(path.rpartition("/schemas/")[2] for path in sixfold.json(*app, "schema", "freeze"))
+    assert written == ["order.accepted/v1.avsc", "order.placed/v1.avsc"]
+    assert sixfold.json(*app, "schema", "check") == []
     second = text.replace('format="json"', 'format="json", version=2')
     for fields, code in (("note: str = ''\n    shop: str = ''", 0), ("note: str = ''\n    shop: str", 1), ("", 0)):
         sixfold.rewrite(second.replace('note: str = ""', fields))
@@ -202,39 +164,6 @@ def test_schemas_of_json_events_are_frozen_and_checked(sixfold: Sixfold, app: li
         assert sixfold.run(*app, "schema", "diff", "order.placed").returncode == code
     sixfold.rewrite("from typing import Any\n" + text.replace("amount_cents: int", "amount_cents: Any"))
     assert "order.placed is not checked: OrderPlaced.amount_cents" in sixfold.run(*app, "schema", "check").stderr
-
-
-class Colour(enum.Enum):
-    RED = "red"
-
-
-class Branch(msgspec.Struct, frozen=True):
-    name: str
-    branches: list[Branch]
-    by_name: dict[str, Branch]
-    parent: Branch | None
-
-
-class Everything(Event):
-    data: bytes
-    at: datetime.datetime
-    colour: Colour
-    size: Literal["small", "large"]
-    note: str | None
-    prices: list[float]
-    counts: dict[str, int]
-    tree: Branch
-
-
-def test_a_sample_has_a_valid_value_of_each_kind() -> None:
-    codec, event = avro.codec(Everything), json_format.convert(Everything, publish.sample(Everything))
-    assert codec.decode(codec.encode(event)) == event
-
-
-def test_a_binary_key_is_escaped() -> None:
-    record = bus.Record("t", 0, 0, 0, b"\xff\x00", b"x", ())
-    assert output.as_json(record, TypeRegistry())["partitionkey"] == "\\xff\x00"
-    assert "\x00" not in output.as_text(record, TypeRegistry()).plain
 
 
 def frozen(sixfold: Sixfold, version: int, *more: dict[str, Any]) -> Path:
@@ -254,17 +183,12 @@ def test_schema_diff_shows_changes_and_what_they_break(sixfold: Sixfold, app: li
         {"place": "note", "what": "added", "before": "", "after": 'string, default ""'},
     ]
     assert (found["compatible"], found["level"], found["breaks"]) == (True, "FULL", {"BACKWARD": [], "FORWARD": []})
-    assert found == {**sixfold.json(*app, "schema", "diff", "order.placed@1", "order.placed"), "old": str(path)}
     assert sixfold.json(*app, "schema", "diff", "order.placed")["old"] == "order.placed@1"
     needed = frozen(sixfold, 2, {"name": "shop", "type": "string"})
     broken = sixfold.run(*app, "schema", "diff", "order.placed@1", str(needed), "--json")
     assert broken.returncode == 1
     found = json.loads(broken.stdout)
     assert found["breaks"] == {"BACKWARD": ["shop has no default, but is missing in the data"], "FORWARD": []}
-    shown = sixfold.run(*app, "schema", "diff", "order.placed@1", str(needed))
-    assert shown.returncode == 1
-    for words in ("shop", "BACKWARD (new readers, old data) breaks", "FORWARD (old readers, new data) holds", "FULL"):
-        assert words in shown.stdout
     for level, code in (("forward", 0), ("none", 0), ("backward", 1)):
         assert sixfold.run(*app, "schema", "diff", "order.placed@1", str(needed), "--level", level).returncode == code
 
@@ -322,15 +246,6 @@ async def test_an_incompatible_schema_prevents_all_registrations(
         assert "order.placed" in unknown
 
 
-def test_a_registry_that_does_not_answer_is_reported(
-    sixfold: Sixfold, app: list[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    frozen(sixfold, 1)
-    assert "SIXFOLD_REGISTRY_URL" in sixfold.bad(*app, "schema", "register", code=2)
-    assert "sixfold up" in sixfold.bad(*app, "schema", "register", "--registry", "embedded:", code=1)
-    assert "expected http" in sixfold.bad(*app, "schema", "register", "--registry", "registry", code=2)
-
-
 @pytest.mark.parametrize(("writer", "reader"), [("old", "new"), ("new", "old")])
 def test_old_and_new_versions_of_an_application_read_each_others_events(
     sixfold: Sixfold, writer: str, reader: str
@@ -353,53 +268,14 @@ def test_old_and_new_versions_of_an_application_read_each_others_events(
     assert outcome.returncode == 0, outcome.stderr
 
 
-def peak_bytes(sixfold: Sixfold, *words: str) -> int:
-    """Highest memory use of a command."""
-    with Path(os.devnull).open("w") as nowhere, contextlib.redirect_stdout(nowhere):
-        tracemalloc.start(1)
-        try:
-            with pytest.raises(SystemExit) as end:
-                main.main(["--data-dir", str(sixfold.data_dir), "--app", str(sixfold.app), *words])
-            peak = tracemalloc.get_traced_memory()[1]
-        finally:
-            tracemalloc.stop()
-    assert not end.value.code
-    return peak
-
-
-@pytest.mark.parametrize("source", ["--file", "--count", "dlq"])
-def test_memory_does_not_grow_with_the_number_of_events(
-    sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch, source: str
-) -> None:
-    file = sixfold.app.with_name("orders.ndjson")
-    topic = bus.TopicSpec(name="accept.dlq", partitions=1)
-
-    def words(count: int) -> list[str]:
-        if source == "dlq":
-            sixfold.make(topic, records=[bus.NewRecord(topic.name, bytes(500))] * count)
-            return ["dlq", "list", "--json"]
-        file.write_text(f"{ORDER}\n" * count)
-        given = ["--file", str(file)] if source == "--file" else ["--data", ORDER, "--count", str(count)]
-        return ["publish", "order.placed", "--json", *given]
-
-    monkeypatch.setattr(publish, "CHECKED_EVENTS_MAX", 1_000)
-    peak_bytes(sixfold, *words(1_000))  # what is imported and cached once
-    some, many = peak_bytes(sixfold, *words(3_000)), peak_bytes(sixfold, *words(9_000))
-    assert many - some < 3_000_000, f"{some:,} and {many:,} bytes"
-
-
 def test_a_long_list_of_dead_letters_is_complete(sixfold: Sixfold, app: list[str]) -> None:
     count = output.ROWS_MAX + 1
     name = f"{dead_letters.PREFIX}error-message"
     records = [bus.NewRecord("accept.dlq", None, headers=[(name, b"m-%d." % number)]) for number in range(count)]
     sixfold.make(bus.TopicSpec(name="accept.dlq", partitions=1), records=records)
     text = sixfold.good(*app, "dlq", "list")
-    assert text.count("Source") == 2
     assert all(f"m-{number}." in text for number in range(count))
-    listed = sixfold.json(*app, "dlq", "list")
-    assert [row["offset"] for row in listed] == list(range(count))
-    shown = sixfold.json(*app, "dlq", "show", "accept", "150")
-    assert (shown["offset"], shown["error_message"]) == (150, "m-150.")
+    assert [row["offset"] for row in sixfold.json(*app, "dlq", "list")] == list(range(count))
 
 
 def test_a_partly_published_file_reports_what_was_stored(

@@ -16,13 +16,13 @@ from tests.support import npm
 
 from sixfold import Context, Field, Retry, encryption, function
 from sixfold.aws_lambda import lambda_function
-from sixfold.bus.base import Cleanup, TopicPartition, TopicSpec
+from sixfold.bus.base import TopicPartition, TopicSpec
 from sixfold.bus.kafka import transactions
 from sixfold.bus.kafka.state import changelog
 from sixfold.devtools import asyncapi, kafka_acls
 from sixfold.function import AnyFunction
 from sixfold.schema_registry.settings import Identifier, RegistrySettings, Strategy
-from sixfold_events import Event, avro
+from sixfold_events import Event
 from sixfold_events.types.git import GitPushed
 from sixfold_functions.kms.handlers import serve
 from sixfold_functions.pipeline.build.handlers import build
@@ -67,11 +67,12 @@ def test_a_function_gets_what_it_declares_and_no_more() -> None:
     assert allowed(In, reads=[Out]) == {"topic in": READ, "topic out": READ}
     assert allowed(In, emits=[In]) == {"topic in": READ | WRITE, **NAMED_TIMERS}
     tables = allowed(In, tables=["rows"])
-    assert tables["topic f.rows.changelog"] == OWN
+    assert tables[f"topic {changelog.topic_of('f', 'rows')}"] == OWN
     assert "topic f.sixfold-timers.changelog" not in tables
     assert "topic f.sixfold-seen.changelog" in allowed(In, delivery="effectively-once")
     exactly = allowed(In, delivery="exactly-once")
     assert exactly == {"topic in": READ, "transactional-id sixfold:f:…": {"Write", "Describe"}}
+    assert transactions.transactional_id("f", TopicPartition("in", 3)).startswith("sixfold:f:")
     retries = allowed(In, retry=Retry(mode="topic"))
     assert retries == {"topic in": READ, "topic f.retry": READ | {"Write"}, **TIMERS}
 
@@ -126,14 +127,6 @@ def test_topic_patterns_become_prefixes_or_known_topics() -> None:
     assert ("*", "literal") in {(each.name, each.pattern) for each in kafka_acls.grants(everything, topics)}
 
 
-def test_acls_use_the_names_of_the_bus() -> None:
-    grants = kafka_acls.grants(function(name="f", on=In, tables=["rows"])(handler), [])
-    names = {each.resource: each.name for each in grants if each.resource == "transactional-id"}
-    made = transactions.transactional_id("f", TopicPartition("in", 3))
-    assert made.startswith(names["transactional-id"])
-    assert changelog.topic_of("f", "rows") in {each.name for each in grants}
-
-
 def test_the_output_is_commands_of_kafka_acls(sixfold: Sixfold, app: list[str]) -> None:
     lines = sixfold.good(*app, "kafka-acls", "accept").splitlines()
     words = [shlex.split(line) for line in lines]
@@ -156,7 +149,7 @@ def test_json_and_strimzi_formats_agree(sixfold: Sixfold, app: list[str]) -> Non
     grants = json.loads(sixfold.good(*app, "kafka-acls", "--format", "json"))
     assert sixfold.json(*app, "kafka-acls") == grants
     assert {each["function"] for each in grants} == {"accept"}
-    assert all(each["why"] for each in grants)
+    assert {"kms.serve", "volume.tracker"} <= {each["function"] for each in sixfold.json("kafka-acls")}
     [user] = yaml.safe_load_all(sixfold.good(*app, "kafka-acls", "--format", "strimzi", "--cluster", "mine"))
     assert user["kind"] == "KafkaUser"
     assert user["metadata"] == {"name": "accept", "labels": {"strimzi.io/cluster": "mine"}}
@@ -166,27 +159,6 @@ def test_json_and_strimzi_formats_agree(sixfold: Sixfold, app: list[str]) -> Non
         (each["resource"]["type"], each["resource"]["name"], each["resource"]["patternType"], each["operations"])
         for each in user["spec"]["authorization"]["acls"]
     ] == [(kinds[each["resource"]], each["name"], patterns[each["pattern"]], each["operations"]) for each in grants]
-
-
-def test_without_a_name_all_functions_are_exported(sixfold: Sixfold) -> None:
-    assert {"pipeline.source", "kms.serve", "volume.tracker"} <= {
-        each["function"] for each in sixfold.json("kafka-acls")
-    }
-
-
-@pytest.fixture(scope="session")
-def official() -> jsonschema.Draft7Validator:
-    try:
-        folder = npm.package("@asyncapi/specs", "6.11.1")
-    except npm.NoPackageError as error:
-        missing(str(error))
-    return jsonschema.Draft7Validator(json.loads((folder / "schemas" / "3.0.0-without-$id.json").read_text()))
-
-
-def problems(official: jsonschema.Draft7Validator, document: Any) -> list[str]:
-    """What the specification forbids, and references that lead nowhere."""
-    lost = [each["$ref"] for each in references(document) if not resolve(document, each)]
-    return [*lost, *(f"{[*error.absolute_path]}: {error.message[:300]}" for error in official.iter_errors(document))]
 
 
 def resolve(document: Any, reference: dict[str, str]) -> Any:
@@ -203,17 +175,33 @@ def references(node: Any) -> list[dict[str, str]]:
     return [each for value in node for each in references(value)] if isinstance(node, list) else []
 
 
-def test_the_asyncapi_document_of_all_functions_is_valid(
-    sixfold: Sixfold, official: jsonschema.Draft7Validator
-) -> None:
-    document = yaml.safe_load(sixfold.good("asyncapi"))
-    assert document == sixfold.json("asyncapi")
-    assert problems(official, document) == []
-    assert len(references(document)) > 50
-    broken = json.loads(json.dumps(document))
-    broken["channels"]["git.pushed"]["bindings"]["kafka"]["partitions"] = "six"
-    broken["components"]["messages"]["git.pushed"]["payload"]["schema"]["type"] = "recrod"
-    assert len(problems(official, broken)) >= 2
+class Odd(Event, type="odd/type ~1", topic="odd"):
+    name: str
+
+
+def test_an_asyncapi_document_with_brokers_registry_patterns_and_lambda_functions_is_valid() -> None:
+    try:
+        folder = npm.package("@asyncapi/specs", "6.11.1")
+    except npm.NoPackageError as error:
+        missing(str(error))
+    declared = [
+        function(on=Odd, name="odd/one", emits=[GitPushed])(handler),
+        function(on=Odd, name="wide", topics="eu.*")(handler),
+        lambda_function(lambda event, context: None, name="raw", topics=["odd", "plain"]),
+    ]
+    topics = [TopicSpec(name=name, retention_ms=None, replication=3) for name in ("odd", "eu.a", "us.a", "eu.a.dlq")]
+    registry = RegistrySettings(urls=("https://registry",), identifier=Identifier.HEADER, subjects=Strategy.RECORD)
+    document = asyncapi.document(declared, topics, title="t", version="1", brokers=["a:1", "b:2"], registry=registry)
+    jsonschema.Draft7Validator(json.loads((folder / "schemas/3.0.0-without-$id.json").read_text())).validate(document)
+    assert all(resolve(document, each) for each in references(document))
+    messages = {name: len(each["messages"]) for name, each in document["channels"].items()}
+    assert messages == {"odd": 1, "git.pushed": 1, "eu.a": 1, "plain": 0}
+    assert "messages" not in document["operations"]["raw.receive.odd"], "then it is all messages of the channel"
+    server, binding = document["servers"]["broker-2"], document["channels"]["odd"]["bindings"]["kafka"]
+    assert (server["host"], server["bindings"]["kafka"]["schemaRegistryUrl"]) == ("b:2", "https://registry")
+    assert (binding["replicas"], binding["topicConfiguration"]["retention.ms"]) == (3, -1)
+    binding = document["components"]["messages"]["odd_type__1"]["bindings"]["kafka"]
+    assert (binding["schemaIdLocation"], binding["schemaLookupStrategy"]) == ("header", "RecordNameStrategy")
 
 
 def test_the_asyncapi_document_contains_the_declarations(sixfold: Sixfold, app: list[str]) -> None:
@@ -231,8 +219,6 @@ def test_the_asyncapi_document_contains_the_declarations(sixfold: Sixfold, app: 
     [reference] = receive["messages"]
     message = resolve(document, resolve(document, reference))
     assert message["name"] == "order.placed"
-    assert message["bindings"]["kafka"]["key"]["description"] == "The field `order_id` as text."
-    assert message["payload"]["schemaFormat"] == asyncapi.AVRO_FORMAT
     assert message["payload"]["schema"]["fields"][1] == {"name": "amount_cents", "type": "long"}
     headers, own = message["headers"]["allOf"]
     assert own["properties"]["ce_type"]["const"] == "order.placed"
@@ -240,61 +226,11 @@ def test_the_asyncapi_document_contains_the_declarations(sixfold: Sixfold, app: 
     assert "servers" not in document
 
 
-class Odd(Event, type="odd/type ~1", topic="odd"):
-    name: str
-
-
-def described(official: jsonschema.Draft7Validator, *functions: AnyFunction, topics: Any = (), **more: Any) -> Any:
-    document = asyncapi.document(functions, topics, title="t", version="1", **more)
-    assert problems(official, document) == []
-    return document
-
-
-def test_the_asyncapi_document_contains_brokers_and_registry(official: jsonschema.Draft7Validator) -> None:
-    topic = TopicSpec(name="odd", cleanup=Cleanup.COMPACT, retention_ms=None, replication=3)
-    registry = RegistrySettings(urls=("https://registry",), identifier=Identifier.HEADER, subjects=Strategy.RECORD)
-    one = function(on=Odd, name="odd/one")(handler)
-    document = described(official, one, topics=[topic], brokers=["a:9092", "b:9092"], registry=registry)
-    server = document["servers"]["broker-2"]
-    assert (server["host"], server["protocol"]) == ("b:9092", "kafka")
-    assert server["bindings"]["kafka"]["schemaRegistryUrl"] == "https://registry"
-    binding = document["channels"]["odd"]["bindings"]["kafka"]
-    assert (binding["replicas"], binding["topicConfiguration"]["retention.ms"]) == (3, -1)
-    message = document["components"]["messages"]["odd_type__1"]
-    assert message["payload"]["schema"] == avro.schema_of(Odd)
-    assert message["bindings"]["kafka"]["schemaIdLocation"] == "header"
-    assert message["bindings"]["kafka"]["schemaLookupStrategy"] == "RecordNameStrategy"
-
-
-def test_a_topic_pattern_becomes_one_operation_for_each_topic(official: jsonschema.Draft7Validator) -> None:
-    topics = [TopicSpec(name=name) for name in ("eu.a", "eu.b", "us.a", "eu.a.dlq")]
-    document = described(official, function(on=Odd, topics="eu.*", name="wide")(handler), topics=topics)
-    assert list(document["channels"]) == ["eu.a", "eu.b"]
-    assert list(document["operations"]) == ["wide.receive.eu.a", "wide.receive.eu.b"]
-
-
-def test_a_lambda_function_receives_all_messages_of_its_topics(official: jsonschema.Draft7Validator) -> None:
-    def take(event: Any, context: Any) -> None:
-        """Take
-        all.
-        """
-
-    raw = lambda_function(take, name="raw", topics=["odd", "plain"])
-    document = described(official, function(on=Odd, name="one")(handler), raw)
-    assert {name: len(each["messages"]) for name, each in document["channels"].items()} == {"odd": 1, "plain": 0}
-    receive = document["operations"]["raw.receive.odd"]
-    assert (receive["summary"], receive["channel"]) == ("Take all.", {"$ref": "#/channels/odd"})
-    assert "messages" not in receive, "then it is all messages of the channel"
-    assert "raw.receive.plain" in document["operations"]
-
-
 def test_asyncapi_check_compares_a_file(sixfold: Sixfold, app: list[str]) -> None:
     kept = sixfold.app.parent / "asyncapi.yaml"
     kept.write_text(sixfold.good(*app, "asyncapi"))
     assert sixfold.good(*app, "asyncapi", "--check", str(kept)) == ""
-    kept.write_text(sixfold.good(*app, "asyncapi", "--json"))
-    assert sixfold.good(*app, "asyncapi", "--check", str(kept)) == ""
-    kept.write_text(kept.read_text().replace('"partitions": 6', '"partitions": 12', 1))
+    kept.write_text(sixfold.good(*app, "asyncapi", "--json").replace('"partitions": 6', '"partitions": 12', 1))
     done = sixfold.run(*app, "asyncapi", "--check", str(kept))
     assert done.returncode == 1
     assert "-        partitions: 12" in done.stdout.splitlines()

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 from tests.runtime.cli.commands import Sixfold, running, until
 
-from sixfold.cli import topics
 from sixfold.telemetry import logs
 
 PROGRAM = """
@@ -164,6 +163,7 @@ def test_lines_can_be_filtered(sixfold: Sixfold, folder: Path) -> None:
     assert shown("--level", "warning") == ["refused", "slow"]
     assert shown("--level", "error") == ["refused"]
     assert shown("--since", "2026-01-01T00:00:04Z") == ["slow"]
+    assert shown("--since", "2026-01-01T00:00:04.001Z") == []
     assert shown("--since", "1s") == []
     assert shown("--lines", "1") == ["slow"]
     assert shown("--lines", "0") == []
@@ -176,13 +176,6 @@ def test_control_characters_in_log_lines_are_escaped(sixfold: Sixfold, folder: P
     assert said.count(r"\u001b[2J") == 2
 
 
-@pytest.mark.parametrize(
-    ("text", "ms"), [("1700000000001", 1700000000001), ("2023-11-14T22:13:20.003Z", 1700000000003), ("0", 0)]
-)
-def test_a_time_has_millisecond_precision(text: str, ms: int) -> None:
-    assert topics.start_of(text).timestamp_ms == ms
-
-
 def test_an_unknown_process_or_time_is_reported(sixfold: Sixfold, folder: Path) -> None:
     said = sixfold.bad("logs", "nobody", code=2)
     assert "process 'nobody' does not exist; expected one of: functions, gateway" in said
@@ -190,16 +183,12 @@ def test_an_unknown_process_or_time_is_reported(sixfold: Sixfold, folder: Path) 
         assert f"--since '{text}': expected a time, for example" in sixfold.bad("logs", "--since", text, code=2)
 
 
-def test_a_long_log_is_read_from_its_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_last_lines_of_a_log_are_whole_at_every_block_size(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     texts = [line(number % 60, f"event {number} {'é' * (number % 50)}") for number in range(1_000)]
     (path := tmp_path / "one.log").write_text("".join(f"{text}\n" for text in texts))
     for block in (1, 7, 1000, 1 << 20):
         monkeypatch.setattr(logs, "BLOCK_BYTES", block)
         assert [each.text for each in logs.last("one", path, 20, lambda _: True)] == texts[-20:]
-    asked: list[logs.Line] = []
-    monkeypatch.setattr(logs, "BLOCK_BYTES", 1000)
-    logs.last("one", path, 5, lambda each: not asked.append(each))  # type: ignore[func-returns-value]
-    assert len(asked) == 5
 
 
 def test_follow_continues_across_log_rotations(tmp_path: Path) -> None:

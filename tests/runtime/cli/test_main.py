@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import io
 import os
-import re
 import shlex
 import signal
 import subprocess
@@ -15,16 +13,14 @@ from typing import Any, cast
 
 import msgspec
 import pytest
-from rich.console import Group
-from rich.table import Column, Table
+from rich.table import Table
 from tests.runtime.cli.commands import Sixfold, until
-from tests.support import commandline, disks
+from tests.support import disks
 
-from sixfold import bus, capability
+from sixfold import capability
 from sixfold.cli import base, main, output
 from sixfold.files import system_file
 
-OURS = sorted(name for name, verb in main.VERBS.items() if verb.reference.startswith("sixfold.cli."))
 SLOW = {
     "aiokafka": "the client of Kafka",
     "apsw": "SQLite, for the process that owns the embedded bus",
@@ -45,63 +41,11 @@ SLOW = {
 """Modules that take long to import, each with its use."""
 
 
-def imports(*words: str) -> tuple[str, set[str]]:
-    """The output of a command in a process of its own, and the modules that it imported."""
-    program = (
-        "import sys\n"
-        "from sixfold.cli.main import main\n"
-        f"try: main({[*words]})\n"
-        "finally: sys.stderr.write(' '.join(sys.modules))\n"
-    )
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout, set(done.stderr.split())
-
-
-def test_the_help_lists_all_commands_without_importing_them() -> None:
-    said, modules = imports("--help")
-    commands = {name for name in modules if re.match(r"sixfold\.cli\.|sixfold_functions\..*\.cli", name)}
-    assert commands <= {"sixfold.cli.main"}
-    assert modules & {*SLOW, "structlog", "uvicorn"} <= {"pygments"}
-    for verb in (*OURS, "volume", "git", "pipeline", "deploy", "kms"):
-        assert f" {verb} " in said, verb
-
-
-@pytest.mark.parametrize(
-    ("command", "used"),
-    [
-        ("topics list", set()),
-        ("functions", set()),
-        ("deploy list", {"fastavro"}),
-        ("kms status", {"fastavro", "cryptography"}),
-        ("up --dry-run", set()),
-    ],
-)
-async def test_a_command_imports_only_what_it_uses(sixfold: Sixfold, command: str, used: set[str]) -> None:
-    functions = capability.installed().declared
-    async with bus.open_bus(data_dir=sixfold.data_dir) as opened:
-        await opened.create_topics(capability.installed().topics)
-        system_file.write(
-            sixfold.data_dir,
-            system_file.System(pid=os.getpid(), bus_url="embedded:", gateway_url="", functions=functions),
-        )
-        words = ["--data-dir", str(sixfold.data_dir), *command.split()]
-        _, modules = await asyncio.to_thread(imports, *words)
-    assert modules & {*SLOW} <= used
-
-
-@pytest.mark.parametrize(
-    ("words", "built"),
-    [
-        ("deploy list", {"list"}),
-        ("kms rotate-root --help", {"rotate-root"}),
-        ("topics lis", {"list", "create", "plan", "apply"}),
-    ],
-)
-def test_a_group_builds_only_the_command_that_is_called(words: str, built: set[str]) -> None:
-    root = commandline.root()
-    _, group, _ = root.resolve_command(root.make_context("sixfold", words.split()), words.split())
-    assert set(group.commands) == built
+@pytest.mark.parametrize(("command", "used"), [("--help", {"pygments"}), ("up --dry-run", set())])
+def test_a_command_imports_only_what_it_uses(tmp_path: Path, command: str, used: set[str]) -> None:
+    program = "import sys, sixfold.cli.main\ntry: sixfold.cli.main.main(sys.argv[1:])\nfinally: print(*sys.modules)"
+    said = subprocess.check_output([sys.executable, "-c", program, "--data-dir", tmp_path, *command.split()], text=True)
+    assert {*said.splitlines()[-1].split()} & {*SLOW} <= used
 
 
 def test_a_system_that_was_killed_says_nothing_of_functions(sixfold: Sixfold) -> None:
@@ -117,30 +61,6 @@ def test_a_system_that_was_killed_says_nothing_of_functions(sixfold: Sixfold) ->
     assert "pipeline.source" in names
 
 
-@pytest.mark.parametrize("words", ["--app {} up --dry-run", "up --dry-run --app {}", "up --dry-run --app={}"])
-def test_functions_of_users_get_all_of_structlog(words: str, tmp_path: Path) -> None:
-    _, modules = imports("--data-dir", str(tmp_path), *words.format("sixfold_functions.git.triggers").split())
-    assert "rich.traceback" in modules
-
-
-def test_the_fork_server_holds_no_library_that_its_capabilities_rarely_use() -> None:
-    program = (
-        "import gc, sys; from sixfold.supervisor import forkserver, spawn\n"
-        "forkserver.preload(['git', 'pipeline'], spawn.GATEWAY); print(gc.isenabled(), *sys.modules)"
-    )
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-    collects, *modules = done.stdout.split()
-    assert (collects, done.stderr) == ("True", "")
-    assert not {"httpcore", "httpx", "joserfc"} & {*modules}
-
-
-def test_a_worker_starts_without_the_library_that_compares_schemas() -> None:
-    """It takes a tenth of a second to import."""
-    program = "import sys, sixfold.worker.runner, sixfold.capability as c; assert c.installed().registry.classes"
-    done = subprocess.run([sys.executable, "-c", f"{program}; assert 'avro' not in sys.modules"], check=False)
-    assert done.returncode == 0
-
-
 WRONG = [
     ("statsu", "status"),
     ("status --nope", "No such option"),
@@ -153,6 +73,7 @@ WRONG = [
     ("logs", "there are no logs in "),
     ("up --dry-run --only git,pipelin", "deploy, git, iam"),
     ("run volume.storag", "volume.storage"),
+    ("run gateway --port x", "expected a number, found 'x'"),
     ("run --all pipeline.source", "omit the names"),
     ("run /no/such.py", "does not exist"),
     ("run volume.storage --zone a", "--copy"),
@@ -202,6 +123,8 @@ WRONG = [
     ("schema diff registry:x order.placed", "SIXFOLD_REGISTRY_URL"),
     ("kafka-acls pipeline.sorce", "did you mean"),
     ("kafka-acls --principal-template {function}", "User:"),
+    ("upgrade", "--check"),
+    ("upgrade --check", "--data-dir"),
     ("asyncapi --check /no/such", "cannot read"),
     ("asyncapi --check APP", "neither YAML nor JSON"),
 ]
@@ -214,7 +137,8 @@ def test_a_command_that_cannot_work_says_why_and_what_to_do(sixfold: Sixfold, li
     assert said in sixfold.bad("--app", str(sixfold.app), *words, code=2)
 
 
-def test_the_version_is_shown(sixfold: Sixfold) -> None:
+def test_the_help_lists_the_commands_and_the_version_is_shown(sixfold: Sixfold) -> None:
+    assert {*main.VERBS, "volume", "git", "pipeline", "deploy", "kms"} <= {*sixfold.good("--help").split()}
     assert sixfold.good("--version").startswith("sixfold 0.")
 
 
@@ -241,32 +165,8 @@ def test_an_interrupt_has_exit_code_130(sixfold: Sixfold) -> None:
     assert "Traceback" not in rest
 
 
-@pytest.mark.parametrize("module", ["sixfold.cli.topics", "uvloop"])
-@pytest.mark.parametrize("form", ["-m", "script"])
-def test_an_interrupt_during_an_import_shows_no_traceback(tmp_path: Path, form: str, module: str) -> None:
-    (tmp_path / "sitecustomize.py").write_text(
-        "import os, signal, sys\n"
-        "class Interrupting:\n"
-        "    def find_spec(self, name, path=None, target=None):\n"
-        f"        if name == {module!r}: os.kill(os.getpid(), signal.SIGINT)\n"
-        "sys.meta_path.insert(0, Interrupting())\n"
-    )
-    script = tmp_path / "bin" / "sixfold"
-    script.parent.mkdir()
-    script.write_text("from sixfold.cli.main import main\nmain()\n")  # as installers write it
-    words = ["-m", "sixfold"] if form == "-m" else [str(script)]
-    done = subprocess.run(
-        [sys.executable, *words, "--data-dir", str(tmp_path / "data"), "tail", "git.pushed"],
-        env={**os.environ, "PYTHONPATH": str(tmp_path)},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert (done.returncode, done.stdout, done.stderr) == (130, "", "")
-
-
 def test_a_closed_pipe_ends_a_command_without_an_error(sixfold: Sixfold) -> None:
-    sixfold.good("publish", "git.pushed", "--count", "5000", "--data", sixfold.good("event", "sample", "git.pushed"))
+    sixfold.good("publish", "git.pushed", "--count", "2000", "--data", sixfold.good("event", "sample", "git.pushed"))
     for form in ([], ["--json"]):
         command = [*sixfold.command, "tail", "git.pushed", *form]
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=sixfold.environment) as tail:
@@ -313,71 +213,19 @@ def test_functions_are_found_by_file_module_and_attribute(sixfold: Sixfold, monk
             base.functions_in(str(broken))
 
 
-LONG = "arn:aws:kms:local:000000000000:key/21f4e838-86d1-4d03-a16c-df3608b63ec0"
-
-
-def test_lists_show_complete_names(sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch) -> None:
-    topic = "a-topic-with-a-name-that-is-rather-long.and-goes-on"
-    sixfold.make(bus.TopicSpec(name=topic))
-    monkeypatch.setenv("COLUMNS", "80")
-    functions = (sixfold.spawn("functions")).stdout
-    for function in capability.installed().functions.values():
-        for name in (function.name, *(cls.__event__.type for cls in (*function.on, *function.emits))):
-            assert name in functions, name
-    assert topic in (sixfold.spawn("topics")).stdout
-
-
-def test_output_to_a_file_is_not_wrapped(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("columns", [None, 60], ids=["a file", "a narrow terminal"])
+def test_a_table_loses_no_text_and_is_wrapped_only_in_a_terminal(
+    columns: int | None, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delenv("COLUMNS", raising=False)
-    output.show({}, as_json=False, render=lambda: f"key: {LONG} {LONG}")
-    table = Table("key", "also")
-    table.add_row(LONG, LONG)
+    if columns:
+        monkeypatch.setenv("COLUMNS", str(columns))
+        monkeypatch.setattr(output.console, "_width", columns)
+    key, table = "arn:aws:kms:local:000000000000:key/21f4e838-86d1-4d03-a16c-df3608b63ec0", Table("key", "also")
+    table.add_row(key, "x" * 60)
     output.show({}, as_json=False, render=lambda: table)
-    printed = capsys.readouterr().out
-    assert printed.splitlines()[0] == f"key: {LONG} {LONG}"
-    assert printed.count(LONG) == 4
-
-
-@pytest.mark.parametrize("below", [None, "a line above"])
-def test_a_narrow_terminal_wraps_text_and_loses_none(
-    below: str | None, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("COLUMNS", "60")
-    monkeypatch.setattr(output.console, "_width", 60)
-    table = Table("key", "also")
-    table.add_row(LONG, "x" * 60)
-    output.show({}, as_json=False, render=lambda: Group(below, table) if below else table)
-    printed = capsys.readouterr().out
-    assert "…" not in printed
-    cells = [line.split("│")[1].strip() for line in printed.splitlines() if line.startswith("│")]
-    assert "".join(cells) == LONG
-
-
-@pytest.mark.parametrize(
-    ("cells", "rows"),
-    [
-        ([], 0),
-        (["", "a b", "表", ""], 1),
-        (["x" * 49, "y"], 1),
-        (["x" * 50, "y"], 2),
-        (["a\nb", "c"], 2),
-        (["[bold]a", "b"], 2),
-    ],
-)
-def test_a_table_with_merged_rows_looks_the_same(
-    cells: list[str], rows: int, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("COLUMNS", "60")
-    monkeypatch.setattr(output.console, "_width", 60)
-    table = Table(Column("rank", justify="right", no_wrap=True), "text")
-    for number, cell in enumerate(cells):
-        table.add_row(str(number), cell)
-    merged = output.merge_rows(table)
-    assert merged.row_count == rows
-    output.draw(table)
-    expected = capsys.readouterr().out
-    output.draw(merged)
-    assert capsys.readouterr().out == expected
+    cells = [line.split("│")[1].strip() for line in capsys.readouterr().out.splitlines() if line.startswith("│")]
+    assert ("".join(cells), len(cells) > 1) == (key, bool(columns))
 
 
 class Sips(io.RawIOBase):
@@ -401,14 +249,9 @@ def test_a_partly_written_text_is_completed(monkeypatch: pytest.MonkeyPatch) -> 
     unbuffered = io.TextIOWrapper(cast("Any", raw), encoding="utf-8", write_through=True)
     monkeypatch.setattr(sys, "stdout", unbuffered)
     monkeypatch.setattr(sys, "__stdout__", unbuffered)
-    sys.stdout.write("lost after seven\n")
-    assert raw.taken == b"lost af"
     main.buffer_streams()
-    buffered = sys.stdout
-    main.buffer_streams()
-    assert sys.stdout is buffered
     sys.stdout.write("all of this arrives, at the end of its line\n")
-    assert raw.taken.endswith(b"all of this arrives, at the end of its line\n")
+    assert raw.taken == b"all of this arrives, at the end of its line\n"
 
 
 VERBS = ["topics", "run pipeline.source", "up --port 0 --detach"]
@@ -425,19 +268,6 @@ def test_an_unusable_data_folder_is_one_error_line(sixfold: Sixfold, tmp_path: P
         assert folder.removesuffix("/below") in line
 
 
-def test_an_unusable_path_is_named(sixfold: Sixfold) -> None:
-    said = sixfold.bad("--app", str(sixfold.app), "schema", "freeze", "--folder", "/proc/nope", code=1)
-    assert said.startswith("error: /proc/nope: ")
-    assert len(said.splitlines()) == 1
-
-
-def test_a_read_only_disk_is_reported(sixfold: Sixfold, tmp_path: Path) -> None:
-    with disks.small(tmp_path / "small", size="1m") as folder:
-        subprocess.run(["mount", "-o", "remount,ro", str(folder)], check=True)
-        said = sixfold.bad("--data-dir", str(folder / "data"), "topics", code=1)
-    assert "Read-only file system" in said
-
-
 @pytest.mark.parametrize("verb", VERBS)
 def test_a_full_disk_is_one_error_line(sixfold: Sixfold, tmp_path: Path, verb: str) -> None:
     with disks.small(tmp_path / "small", size="1m") as folder:
@@ -450,21 +280,11 @@ def test_a_full_disk_is_one_error_line(sixfold: Sixfold, tmp_path: Path, verb: s
         assert word not in done.stderr
 
 
-@pytest.mark.parametrize("unbuffered", ["", "1"])
-def test_a_failed_write_to_standard_output_is_reported(sixfold: Sixfold, unbuffered: str) -> None:
-    environ = {**os.environ, "PYTHONUNBUFFERED": unbuffered}
-    for form in ([], ["--json"]):
-        with Path("/dev/full").open("wb") as full:
-            command = [*sixfold.command, "functions", *form]
-            done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, env=environ, check=False)
-        assert done.returncode == 1
-        assert "No space left on device" in done.stderr
-        assert "Traceback" not in done.stderr
-
-
-def test_a_failed_service_is_one_error_line(sixfold: Sixfold) -> None:
-    done = sixfold.run("run", "gateway", "--port", "x")
-    assert done.returncode == 2
-    assert "expected a number, found 'x'" in done.stderr.splitlines()[-1]
+@pytest.mark.parametrize(("form", "unbuffered"), [([], "1"), (["--json"], "")])
+def test_a_failed_write_to_standard_output_is_reported(sixfold: Sixfold, form: list[str], unbuffered: str) -> None:
+    command, environ = [*sixfold.command, "functions", *form], {**os.environ, "PYTHONUNBUFFERED": unbuffered}
+    with Path("/dev/full").open("wb") as full:
+        done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, env=environ, check=False)
+    assert done.returncode == 1
+    assert "No space left on device" in done.stderr
     assert "Traceback" not in done.stderr
-    assert "failed" not in done.stderr

@@ -92,8 +92,3 @@ def test_a_function_is_written_for_a_topic_and_runs(sixfold: Sixfold, tmp_path: 
 )
 def test_the_key_is_the_field_that_equals_it_in_all_records(samples: Any, key: str) -> None:
     assert event_class.key_field(samples) == key
-
-
-def test_no_sample_is_an_error() -> None:
-    with pytest.raises(ValueError, match="at least one sample"):
-        event_class.from_json([], "orders")

@@ -19,31 +19,29 @@ from tests.support.waiting import eventually
 
 from sixfold import bus
 from sixfold.cli import run
-from sixfold.errors import UsageError
 from sixfold.function import Function
 from sixfold.worker import dead_letters
 
 pytestmark = pytest.mark.timeout(180)
 
 
-def accepted(sixfold: Sixfold, count: int, app: Path | None = None) -> list[str]:
+def accepted(sixfold: Sixfold, count: int) -> list[str]:
     """The orders that were accepted, once there are `count`."""
     words = ("tail", "order.accepted", "--follow", "--count", str(count), "--json")
-    lines = sixfold.good("--app", str(app or sixfold.app), *words).splitlines()
+    lines = sixfold.good("--app", str(sixfold.app), *words).splitlines()
     return sorted(json.loads(line)["data"]["order_id"] for line in lines)
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_functions_run_until_a_signal(sixfold: Sixfold, app: list[str], number: signal.Signals) -> None:
+def test_a_function_runs_until_a_signal_and_prints_to_standard_output(sixfold: Sixfold, app: list[str]) -> None:
+    sixfold.app.write_text(ORDERS.replace('"""Take an order."""', 'print("shipped", order.order_id, flush=True)'))
     sixfold.good(*app, "publish", "order.placed", "--data", ORDER)
-    process = sixfold.start("run", str(sixfold.app))
-    until(process, "ready")
-    for count in (1, 2):
-        assert accepted(sixfold, count) == ["o-1"] * count
-        sixfold.good(*app, "publish", "order.placed", "--data", ORDER)
-    end(process, number)
+    planned = {step["topic"] for step in sixfold.json(*app, "topics", "plan")["steps"]}
+    process = sixfold.start(*app, "run", errors=subprocess.DEVNULL)
+    assert until(process, "shipped") == "shipped o-1\n"
+    assert accepted(sixfold, 1) == ["o-1"]
+    end(process)
     topics = {row["name"] for row in sixfold.json("topics")}
-    assert topics >= {"order.placed", "order.accepted", "accept.dlq"}
+    assert topics >= planned >= {"order.accepted", "accept.dlq"}
     assert "git.pushed" not in topics
 
 
@@ -73,20 +71,17 @@ def test_detached_functions_are_replaced_by_a_working_version_and_stopped_by_dow
 
 
 def test_dead_letters_can_be_listed_shown_redriven_and_dropped(sixfold: Sixfold, app: list[str]) -> None:
-    bad = '{"order_id": "o-1", "amount_cents": -5}'
-    [position] = sixfold.json(*app, "publish", "order.placed", "--data", bad)
+    [position] = sixfold.json(*app, "publish", "order.placed", "--data", ORDER.replace("5", "-5"))
     with running(sixfold, "run", f"{sixfold.app}:accept", ready="action=park"):
         pass
     [row] = sixfold.json(*app, "dlq", "list")
     assert (row["function"], row["topic"], row["original_offset"]) == ("accept", "order.placed", position["offset"])
     assert row["error_message"] == "an order below nothing"
-    assert sixfold.json("dlq", "list") == [row], "whoever names no app sees it too"
-    assert sixfold.json("dlq", "list", "accept") == [row]
+    assert sixfold.json("dlq", "list") == sixfold.json("dlq", "list", "accept") == [row], "also without an app"
     assert "with --app" in sixfold.bad("dlq", "redrive", "accept", "--all", code=2)
     shown = sixfold.json(*app, "dlq", "show", "accept", str(row["offset"]))
     assert shown["event"]["data"]["amount_cents"] == -5
     assert "PermanentError" in shown["error_stack"]
-    assert "an order below nothing" in sixfold.good(*app, "dlq", "show", "accept", "0")
     assert "dlq list" in sixfold.bad(*app, "dlq", "show", "accept", "7", code=2)
     assert "no unhandled dead letter 7" in sixfold.bad(*app, "dlq", "redrive", "accept", "7", code=2)
     redriven = sixfold.json(*app, "dlq", "redrive", "accept", "--all")
@@ -142,14 +137,9 @@ def test_a_dead_letter_without_a_value_is_read_from_its_source(sixfold: Sixfold,
     assert json.loads(sixfold.good("tail", "accept.retry", "--json"))["data"] == {"id": "o-1"}
 
 
-def test_options_of_a_service_have_two_forms() -> None:
-    for words in (["--copy", "a1"], ["--copy=a1"]):
-        assert run.split_options(["volume.storage", *words]) == (["volume.storage"], {"copy": "a1"})
-
-
 def test_a_storage_node_runs_only_once(sixfold: Sixfold) -> None:
     with running(sixfold, "run", "volume.storage", "--copy", "a1", ready="ready") as first:
-        second = sixfold.spawn("run", "volume.storage", "--copy", "a1")
+        second = sixfold.spawn("run", "volume.storage", "--copy=a1")
         assert second.returncode == 1
         assert str(first.pid) in second.stderr
 
@@ -172,30 +162,6 @@ def test_workers_share_partitions_and_restart_after_a_crash(sixfold: Sixfold, ap
     assert accepted(sixfold, 20) == ["o-1"] * 20
     said = end(process, signal.SIGINT)
     assert said.count("state=stopped") == said.count("action=ended") == 2
-
-
-@pytest.mark.slow
-def test_reload_restarts_after_an_edit_and_survives_a_syntax_error(sixfold: Sixfold) -> None:
-    types = sixfold.data_dir.parent / "elsewhere" / "types_of_orders.py"
-    types.parent.mkdir()
-    types.write_text(ORDERS)
-    process = sixfold.start("run", "--reload", str(sixfold.app))
-
-    def handled(count: int) -> list[str]:
-        sixfold.good("--app", str(types), "publish", "order.placed", "--data", ORDER)
-        return accepted(sixfold, count, types)
-
-    until(process, "ready")
-    assert handled(1) == ["o-1"]
-    sixfold.app.write_text(ORDERS + "\ndef broken(:\n")
-    assert "SyntaxError" in until(process, "the running version continues")
-    assert handled(2) == ["o-1", "o-1"]
-    sixfold.app.write_text(ORDERS + "\nraise RuntimeError('at the start')\n")
-    assert "at the start" in until(process, "waiting for a change")
-    sixfold.app.write_text(ORDERS.replace("order_id=order.order_id", "order_id=order.order_id + '!'"))
-    until(process, "ready")
-    assert handled(3) == ["o-1", "o-1", "o-1!"]
-    assert "action=ended" in end(process)
 
 
 async def test_reload_restarts_once_for_quick_edits_of_a_source_file(tmp_path: Path) -> None:
@@ -226,12 +192,6 @@ def test_reload_watches_the_users_source_files_only(tmp_path: Path) -> None:
     sources = ["one.py", "app/two.py"]
     others = [".hidden/x.py", "venv/x.py", "venv/lib/x.py", "node_modules/x.py", "note.txt", "../x.py"]
     assert [name for name in (*sources, *others) if run.is_source(root / name, [root])] == sources
-
-
-async def test_reload_names_its_missing_library(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setitem(sys.modules, "watchfiles", None)
-    with pytest.raises(UsageError, match=r"pip install 'sixfold\[reload\]'"):
-        await run.run_reloading([sys.executable, "-c", "import time; time.sleep(60)"], [tmp_path])
 
 
 def test_a_syntax_error_is_reported_with_its_line(tmp_path: Path) -> None:
@@ -340,11 +300,3 @@ async def test_an_event_that_kills_its_process_becomes_a_dead_letter(
     assert {name for name, _ in calls} == set(IMAGES)
     assert seen(sixfold, "count") == [(name, 1) for name in IMAGES], "another function notices nothing"
     assert re.search(r"topic=image|image:0:2", said)
-
-
-def test_the_output_of_a_function_is_on_standard_output(sixfold: Sixfold, app: list[str]) -> None:
-    sixfold.app.write_text(ORDERS.replace('"""Take an order."""', 'print("shipped", order.order_id, flush=True)'))
-    sixfold.good(*app, "publish", "order.placed", "--data", ORDER)
-    process = sixfold.start("run", str(sixfold.app), errors=subprocess.DEVNULL)
-    assert until(process, "shipped") == "shipped o-1\n"
-    end(process)

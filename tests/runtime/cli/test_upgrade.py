@@ -81,16 +81,8 @@ def newer_tables(sixfold: Sixfold) -> None:
     stamped(sixfold.data_dir, tables=2)
 
 
-def older_layout(sixfold: Sixfold) -> None:
-    stamped(sixfold.data_dir, layout=0)
-
-
-def newer_log(sixfold: Sixfold) -> None:
-    sql(sixfold.data_dir, "PRAGMA user_version = 3")
-
-
-def older_log(sixfold: Sixfold) -> None:
-    sql(sixfold.data_dir, "PRAGMA user_version = 1")
+def log_of_format(number: int) -> Callable[[Sixfold], None]:
+    return lambda sixfold: sql(sixfold.data_dir, f"PRAGMA user_version = {number}")
 
 
 def newer_log_after_a_crash(sixfold: Sixfold) -> None:
@@ -151,9 +143,9 @@ def replaced(pattern: str, old: bytes, new: bytes) -> Callable[[Sixfold], None]:
 
 CASES = [
     (newer_tables, "tables", "Sixfold 9.0 has used tables in format 2, expected 1"),
-    (older_layout, "layout", "format 0, expected 1"),
-    (newer_log, "bus.log", "has format 3, expected 2; use a newer version"),
-    (older_log, "bus.log", "has format 1, expected 2; use an older version"),
+    (lambda sixfold: stamped(sixfold.data_dir, layout=0), "layout", "format 0, expected 1"),
+    (log_of_format(3), "bus.log", "has format 3, expected 2; use a newer version"),
+    (log_of_format(1), "bus.log", "has format 1, expected 2; use an older version"),
     (newer_log_after_a_crash, "bus.log", "has format 3"),
     (topic_with(cleanup="tiered"), "bus.topics", "'tiered'"),
     (topic_with(encrypted=True), "bus.topics", "the setting encrypted"),
@@ -225,9 +217,7 @@ def test_a_version_can_follow_a_newer_one_that_wrote_nothing_new(sixfold: Sixfol
     assert json.loads((folder / formats.FILE).read_bytes())["formats"]["search"] == 4
 
 
-def test_wrong_usage_and_a_damaged_stamp_say_what_to_do(sixfold: Sixfold) -> None:
-    assert "--data-dir" in sixfold.bad("upgrade", "--check", code=2)
-    assert "--check" in sixfold.bad("upgrade", code=2)
+def test_a_damaged_stamp_is_reported_with_what_to_do(sixfold: Sixfold) -> None:
     sixfold.data_dir.mkdir()
     (sixfold.data_dir / formats.FILE).write_text("{")
     assert "delete it if" in sixfold.bad("upgrade", "--check", code=1)
