@@ -32,9 +32,16 @@ class Running(NamedTuple):
     stranger: httpx.AsyncClient
 
 
+class LateClock(clocks.SystemClock):
+    ahead_s = 0.0
+
+    def monotonic(self) -> float:
+        return super().monotonic() + self.ahead_s
+
+
 @pytest.fixture
-def clock() -> clocks.Clock:
-    return clocks.SystemClock()
+def clock() -> LateClock:
+    return LateClock()
 
 
 @contextlib.asynccontextmanager

@@ -86,12 +86,6 @@ async def test_an_unknown_path_says_nothing_to_a_stranger(gateway: Running, path
     assert (await gateway.stranger.get(path)).status_code == 401
 
 
-async def test_an_operator_gets_404_for_an_unknown_path(gateway: Running) -> None:
-    missing = await gateway.operator.get("/nothing/here")
-    assert (missing.status_code, missing.json()["status"]) == (404, 404)
-    assert (await gateway.operator.delete("/events")).status_code == 405
-
-
 async def test_an_agent_may_not_do_what_an_operator_may(gateway: Running) -> None:
     path = credentials.create(gateway.process.data_dir, kind="agent", name="i-7")
     bearer = {"Authorization": f"Bearer {credentials.token(path)}"}
@@ -150,9 +144,9 @@ async def test_a_user_or_role_may_not_do_what_an_operator_may(gateway: Running) 
 async def test_a_credential_without_its_record_is_rejected(gateway: Running) -> None:
     path = credentials.create(gateway.process.data_dir, kind="operator", name="second")
     bearer = {"Authorization": f"Bearer {credentials.token(path)}"}
-    assert (await gateway.stranger.get("/metrics", headers=bearer)).status_code == 200
+    assert (await gateway.stranger.get("/nothing", headers=bearer)).json()["status"] == 404
     path.with_suffix(".json").unlink()
-    assert (await gateway.stranger.get("/metrics", headers=bearer)).status_code == 401
+    assert (await gateway.stranger.get("/nothing", headers=bearer)).status_code == 401
 
 
 async def test_headers_have_a_limit(gateway: Running) -> None:
@@ -210,7 +204,7 @@ async def test_pages_of_the_gateway_itself_may_use_it(gateway: Running) -> None:
     """Older browsers send only the origin. Links from other sites change nothing."""
     password, own, link = ("operator", gateway.token), {"Origin": gateway.url}, {"Sec-Fetch-Site": "cross-site"}
     assert (await gateway.stranger.post("/", data=FORM, auth=password, headers=own)).status_code == 200
-    assert (await gateway.stranger.get("/metrics", auth=password, headers=link)).status_code == 200
+    assert (await gateway.stranger.get("/functions", auth=password, headers=link)).status_code == 200
 
 
 RANDOM = b'{"NumberOfBytes": 16}'

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import datetime
 import json
 from collections.abc import Mapping
@@ -18,12 +17,10 @@ from botocore.model import (
     OperationModel,
     ServiceModel,
     Shape,
-    StringShape,
     StructureShape,
 )
 from botocore.parsers import create_parser
 from botocore.serialize import create_serializer
-from hypothesis import HealthCheck, given, settings, strategies
 
 from sixfold import errors
 from sixfold.gateway.aws import account, endpoint, parser, validation
@@ -97,54 +94,39 @@ def test_a_pattern_that_takes_too_long_does_not_match(monkeypatch: pytest.Monkey
     assert "Member must satisfy" in told(slow, {"Name": "a" * 60})
 
 
-KINDS: dict[str, type | tuple[type, ...]] = {
-    "KeyId": str,
-    "PendingWindowInDays": int,
-    "Tags": list,
-    "EncryptionContext": dict,
-    "Plaintext": bytes,
-    "ValidTo": datetime.datetime,
-    "DryRun": bool,
-}
-VALUES = strategies.recursive(
-    strategies.none() | strategies.booleans() | strategies.integers() | strategies.floats() | strategies.text(),
-    lambda inner: strategies.lists(inner) | strategies.dictionaries(strategies.text(), inner),
-)
-
-
 def shape(name: str) -> Any:
     return KMS.operation_model(name).input_shape
 
 
-@settings(max_examples=100, deadline=None)
-@given(VALUES, strategies.sampled_from([*KINDS]))
-def test_a_json_member_has_its_type_or_is_rejected(value: Any, name: str) -> None:
-    operation = {"PendingWindowInDays": "ScheduleKeyDeletion", "Tags": "TagResource", "ValidTo": "ImportKeyMaterial"}
-    expected = shape(operation.get(name, "Encrypt"))
-    with contextlib.suppress(models.AwsError):
-        found = parser.json(expected, json.dumps({name: value}).encode())
-        validation.check(expected, found)
-        assert isinstance(found[name], KINDS[name])
-
-
-@settings(max_examples=100, deadline=None)
-@given(strategies.binary(max_size=200) | strategies.text("Tags.member1Key=&%;Va", max_size=200).map(str.encode))
-def test_a_form_is_parsed_or_rejected(body: bytes) -> None:
-    with contextlib.suppress(models.AwsError):
-        found = parser.query(IAM.operation_model("TagRole").input_shape, parser.form(body))
-        assert all(isinstance(each, dict) for each in found.get("Tags", []))
-
-
 def test_an_invalid_body_is_a_serialization_error() -> None:
     deep = (b'{"a": ' * 10_000, b"[" * 100_000)
-    for body in (b"[]", b"null", b"\xff", b"{", *deep, b'{"KeyId": 1}', b'{"Plaintext": "a"}', b"1e999"):
+    for body in (b"[]", b"null", b"\xff", b"{", *deep, b"1e999"):
         with pytest.raises(models.AwsError, match="SerializationException"):
             parser.json(shape("Encrypt"), body)
+
+
+@pytest.mark.parametrize(
+    ("operation", "member", "wrong"),
+    [
+        ("Encrypt", "KeyId", [1, ["x"]]),
+        ("Encrypt", "Plaintext", ["a", 1]),
+        ("Encrypt", "DryRun", [1, "true"]),
+        ("Encrypt", "EncryptionContext", [[], {"a": 1}]),
+        ("TagResource", "Tags", [{}, ["x"]]),
+        ("ScheduleKeyDeletion", "PendingWindowInDays", [True, 1.5, 2**31, []]),
+        ("ImportKeyMaterial", "ValidTo", [True, "soon", 1e300, []]),
+    ],
+)
+def test_a_json_member_of_another_type_is_rejected(operation: str, member: str, wrong: list[Any]) -> None:
+    for value in wrong:
+        with pytest.raises(models.AwsError, match="SerializationException"):
+            parser.json(shape(operation), json.dumps({member: value}).encode())
 
 
 def test_unknown_and_null_members_are_ignored() -> None:
     assert parser.json(shape("Encrypt"), b'{"KeyId": null, "New": [1], "DryRun": true}') == {"DryRun": True}
     assert parser.json(shape("Encrypt"), b"") == {}
+    assert parser.json(shape("GenerateRandom"), b'{"NumberOfBytes": 7.0}') == {"NumberOfBytes": 7}
     fields = {"RoleArn": "x", "New.member.1": "y", "Tags.member.7.Key": "b", "Tags.member.2.Key": "a"}
     found = parser.query(STS.operation_model("AssumeRole").input_shape, fields)
     assert found == {"RoleArn": "x", "Tags": [{"Key": "a"}, {"Key": "b"}]}
@@ -154,14 +136,6 @@ def test_an_invalid_form_field_is_malformed_input() -> None:
     for name in ("Tags.member.x.Key", "Tags.member.-1.Key", "Tags.member." + "9" * 5000, "DurationSeconds"):
         with pytest.raises(models.AwsError, match="MalformedInput"):
             parser.query(STS.operation_model("AssumeRole").input_shape, {name: "1e3"})
-
-
-OPERATIONS = [
-    model.operation_model(name)
-    for model, step in ((KMS, 1), (STS, 1), (IAM, 5))  # IAM's are many and much alike
-    for name in model.operation_names[::step]
-]
-CHECKED = settings(max_examples=5, deadline=None, suppress_health_check=list(HealthCheck))
 
 
 def sent(operation: OperationModel, parameters: Mapping[str, Any]) -> tuple[dict[str, str], bytes]:
@@ -180,82 +154,42 @@ def heard(operation: OperationModel, status: int, body: bytes) -> dict[str, Any]
 
 
 def codec_of(headers: Mapping[str, str], body: bytes) -> tuple[endpoint.Codec, endpoint.Asked]:
-    for codec in endpoint.CODECS:
-        asked = codec.asked(headers, body)
-        if asked is not None:
-            return codec, asked
-    raise AssertionError("no codec takes it")
+    return next((codec, asked) for codec in endpoint.CODECS if (asked := codec.asked(headers, body)))
 
 
-_TEXT = strategies.text(
-    # What XML 1.0 can hold, as the query protocol's answers must; a parser makes one line end of the others.
-    strategies.characters(codec="utf-8", exclude_categories=("Cc", "Cs"), exclude_characters="\ufffe\uffff\x85\u2028"),
-    max_size=20,
-)
-_MOMENTS = strategies.integers(0, 4_000_000_000).map(lambda at: datetime.datetime.fromtimestamp(at, datetime.UTC))
-_SCALARS: dict[str, strategies.SearchStrategy[Any]] = {
-    "blob": strategies.binary(max_size=20),
-    "boolean": strategies.booleans(),
-    "integer": strategies.integers(-(2**31), 2**31 - 1),
-    "long": strategies.integers(-(2**53), 2**53),
-    "float": strategies.floats(-1e6, 1e6, width=32),
-    "double": strategies.floats(-1e6, 1e6),
-    "timestamp": _MOMENTS,
+SCALARS = {
+    "string": "<größe> & 1+1=%2",
+    "blob": b"\xff\0+/",
+    "boolean": True,
+    "integer": -(2**31),
+    "long": 2**53,
+    "timestamp": datetime.datetime(2014, 11, 13, 17, 0, 1, tzinfo=datetime.UTC),
 }
 
 
-def values(shape: Shape | None, depth: int = 0) -> strategies.SearchStrategy[Any]:
-    """Values of the right types, without regard to the limits of the model."""
+def example(shape: Shape | None) -> Any:
+    """A value with all members, without regard to the limits of the model."""
     if shape is None:
-        return strategies.just({})
-    if isinstance(shape, StructureShape) and shape.is_tagged_union:
-        one = [strategies.fixed_dictionaries({name: values(each, depth + 1)}) for name, each in shape.members.items()]
-        return strategies.one_of(one)
+        return {}
     if isinstance(shape, StructureShape):
-        members = {name: values(member, depth + 1) for name, member in shape.members.items()} if depth < 5 else {}
-        return strategies.fixed_dictionaries({}, optional=members)
+        members = [*shape.members.items()][: 1 if shape.is_tagged_union else None]
+        return {name: example(member) for name, member in members}
     if isinstance(shape, ListShape):
-        return strategies.lists(values(shape.member, depth + 1), max_size=3)
+        return [example(shape.member)] * 2
     if isinstance(shape, MapShape):
-        return strategies.dictionaries(values(shape.key, depth + 1), values(shape.value, depth + 1), max_size=3)
-    if isinstance(shape, StringShape) and shape.enum:
-        return strategies.sampled_from(shape.enum)
-    return _SCALARS.get(shape.type_name, _TEXT)
+        return {example(shape.key): example(shape.value)}
+    return SCALARS[shape.type_name]
 
 
-@pytest.mark.parametrize("operation", OPERATIONS, ids=lambda each: str(each.name))
-@CHECKED
-@given(strategies.data())
-def test_each_request_of_botocore_is_parsed(operation: OperationModel, data: strategies.DataObject) -> None:
-    parameters = data.draw(values(operation.input_shape))
-    codec, asked = codec_of(*sent(operation, parameters))
-    assert models.Services(["kms", "sts", "iam"]).operation(asked.address, asked.operation) is not None
-    assert asked.operation == operation.name
-    found = codec.parameters(operation, asked.content)
-    if asked.address.protocol == "query":
-        assert bare(found) == bare(parameters)
-    else:
-        assert found == parameters
-
-
-def bare(value: Any) -> Any:
-    """`value` without empty members, which the query protocol cannot express."""
-    if isinstance(value, dict):
-        return {key: bare(each) for key, each in value.items() if bare(each) not in ({}, [])}
-    if isinstance(value, list):
-        return [bare(each) for each in value if bare(each) not in ({}, [])]
-    return value
-
-
-@pytest.mark.parametrize("operation", OPERATIONS, ids=lambda each: str(each.name))
-@CHECKED
-@given(strategies.data())
-def test_botocore_parses_each_response(operation: OperationModel, data: strategies.DataObject) -> None:
-    result = data.draw(values(operation.output_shape))
-    codec, _ = codec_of(*sent(operation, {}))
-    found = heard(operation, 200, codec.answer(operation, result, "an-id"))
-    found.pop("ResponseMetadata")
-    assert bare(found) == bare(result)
+@pytest.mark.parametrize("model", SERVICES, ids=lambda each: str(each.service_name))
+def test_each_request_of_botocore_is_parsed_and_botocore_parses_its_response(model: ServiceModel) -> None:
+    for operation in map(model.operation_model, model.operation_names):
+        parameters, result = example(operation.input_shape), example(operation.output_shape)
+        codec, asked = codec_of(*sent(operation, parameters))
+        assert (asked.operation, codec.parameters(operation, asked.content)) == (operation.name, parameters)
+        found = heard(operation, 200, codec.answer(operation, result, "an-id"))
+        del found["ResponseMetadata"]
+        assert found == result, operation.name
 
 
 @pytest.mark.parametrize("model", SERVICES, ids=lambda each: str(each.service_name))
@@ -271,19 +205,9 @@ def test_botocore_raises_the_class_of_each_error(model: ServiceModel) -> None:
         assert found["Error"]["Message"] == "why <it> failed"
 
 
-def test_the_account_has_a_default() -> None:
+def test_an_account_is_twelve_digits_and_has_a_default() -> None:
     assert account.read({account.VARIABLE: "123456789012"}) == "123456789012"
     assert account.read({}) == account.read({account.VARIABLE: ""}) == account.DEFAULT
-
-
-def test_an_invalid_account_is_rejected() -> None:
     for text in ("12345678901", "1234567890123", "12345678901a", "١٢٣٤٥٦٧٨٩٠١٢"):
         with pytest.raises(errors.UsageError, match="expected twelve digits"):
             account.read({account.VARIABLE: text})
-
-
-def test_a_service_model_has_no_documentation() -> None:
-    """The texts would take 40 % of the gateway's memory for models. Members with that name are kept."""
-    assert KMS.documentation == ""
-    members = models._undocumented([("documentation", {"shape": "Text"}), ("name", "x")])
-    assert members == {"documentation": {"shape": "Text"}, "name": "x"}

@@ -29,7 +29,6 @@ BINARY = {
     "ce-type": "git.pushed",
     "ce-specversion": "1.0",
     "ce-time": "2014-11-12T17:00:00.250Z",
-    "Content-Type": "application/json",
 }
 STRUCTURED = "application/cloudevents+json"
 BATCH = "application/cloudevents-batch+json"
@@ -78,20 +77,13 @@ async def test_binary_mode_stores_the_event_and_its_attributes(gateway: Running)
     assert record.timestamp_ms == 1415811600250
 
 
-async def test_binary_mode_accepts_avro(gateway: Running) -> None:
+async def test_both_modes_accept_json_and_avro(gateway: Running) -> None:
     body = avro.codec(GitPushed).encode(PUSHED)
-    answer = await post(gateway, body, "application/avro", **{**BINARY, "Content-Type": "application/avro"})
-    assert answer.status_code == 200, answer.text
-    [record] = await stored(gateway, 1)
-    assert record.value == body
-
-
-async def test_structured_mode_stores_the_event(gateway: Running) -> None:
-    assert (await post(gateway, event(), STRUCTURED)).status_code == 200
-    body = base64.b64encode(avro.codec(GitPushed).encode(PUSHED)).decode()
-    assert (await post(gateway, event(id="e-2", data=None, data_base64=body), STRUCTURED)).status_code == 200
-    records = await stored(gateway, 2)
-    assert [gateway.process.registry.decode(each.value, each.headers) for each in records] == [PUSHED, PUSHED]
+    await post(gateway, event(), STRUCTURED)
+    await post(gateway, event(data=None, data_base64=base64.b64encode(body).decode()), STRUCTURED)
+    await post(gateway, body, "application/avro", **BINARY)
+    records = await stored(gateway, 3)
+    assert [each.value for each in records] == [body] * 3
     assert abs(records[0].timestamp_ms - gateway.process.clock.now() * 1000) < 60_000
 
 

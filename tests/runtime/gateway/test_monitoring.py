@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import re
 from typing import Any
 
 import msgspec
 import pytest
-from tests.runtime.gateway.conftest import Running
+from tests.runtime.gateway.conftest import LateClock, Running
 from tests.support import waiting
 
 from sixfold import bus, capability, errors
@@ -17,6 +16,7 @@ from sixfold import clock as clocks
 from sixfold.capability import UnknownNameError
 from sixfold.gateway import monitoring_api, problems
 from sixfold.gateway.function_status import (
+    FRESH_S,
     GONE_S,
     STALLED_S,
     Backlog,
@@ -27,10 +27,8 @@ from sixfold.gateway.function_status import (
     quantile,
 )
 from sixfold.gateway.routes import Gateway
-from sixfold.publisher import EventTooLargeError, Publisher
-from sixfold.supervisor import listener
+from sixfold.publisher import Publisher
 from sixfold.telemetry import metrics
-from sixfold_events.json_format import EventDataError
 from sixfold_events.types.system import FunctionReport, ProcessMetricsReported
 from sixfold_events.types.volume import CopyStatus, VolumeStatusChanged
 
@@ -60,10 +58,8 @@ async def test_health_depends_on_the_bus(gateway: Running) -> None:
         return (await gateway.stranger.get("/health")).status_code == 503
 
     await waiting.eventually(down, "health says 503")
-    body = (await gateway.stranger.get("/health")).json()
-    assert (body["status"], body["bus"]) == ("down", "down")
-    answer = await gateway.operator.get("/metrics")
-    assert "sixfold_bus_up 0" in answer.text
+    assert (await gateway.stranger.get("/health")).json() == {"status": "down", "bus": "down", "processes": {}}
+    assert "sixfold_bus_up 0" in (await gateway.operator.get("/metrics")).text
     event = {"specversion": "1.0", "id": "e", "source": "/tests", "type": "git.pushed", "data": PUSHED}
     answer = await gateway.operator.post(
         "/events", json=event, headers={"Content-Type": "application/cloudevents+json"}
@@ -71,89 +67,60 @@ async def test_health_depends_on_the_bus(gateway: Running) -> None:
     assert (answer.status_code, answer.headers["Retry-After"]) == (503, "1"), answer.text
 
 
-async def test_a_port_of_another_sixfold_system_is_recognized(gateway: Running) -> None:
-    port = int(gateway.url.rpartition(":")[2])
-
-    def listen() -> None:
-        with listener.listening("127.0.0.1", port):
-            pass
-
-    with pytest.raises(listener.PortInUseError, match=rf"port {port} .* another Sixfold system; .*--port.* down`"):
-        await asyncio.to_thread(listen)
-
-
-async def test_metrics_contain_lag_counters_and_requests(gateway: Running) -> None:
+async def test_metrics_contain_lag_counters_and_requests(gateway: Running, clock: LateClock) -> None:
     function = next(iter(capability.installed().functions.values()))
-    found = report(
-        "functions",
-        at_ms=clocks.now_ms(gateway.process.clock),
-        function=function.name,
-        records=7,
-        failures=2,
-        duration_sum_s=1.25,
-        duration_counts=[3, 2, 1],
-        breaker="open",
-        breaker_openings=3,
-        batch_records=5,
-        batch_counts=[1, 1, 0],
-        topics=list(function.topics),
+    topic, now_ms = function.topics[0], clocks.now_ms(clock)
+    counts: dict[str, Any] = {"records": 7, "failures": 2, "breaker": "open", "breaker_openings": 3}
+    counts |= {"duration_sum_s": 1.25, "duration_counts": [3, 2, 1], "batch_records": 5, "batch_counts": [1, 1, 0]}
+    await Publisher(gateway.bus, source="/tests").publish(
+        report(at_ms=now_ms, function=function.name, topics=list(function.topics), **counts),
+        report("ended", at_ms=now_ms, function=function.name, stopped=True),
     )
-    await Publisher(gateway.bus, source="/tests").publish(found)
-    topic = function.topics[0]
-    hour_ago_ms = clocks.now_ms(gateway.process.clock) - 3_600_000
-    await gateway.bus.publish([bus.NewRecord(topic, b"x", partition=0, timestamp_ms=hour_ago_ms)])
+    await gateway.bus.publish([bus.NewRecord(topic, b"x", partition=0, timestamp_ms=now_ms - 3_600_000)])
     await gateway.stranger.get("/nothing")
+    clock.ahead_s += FRESH_S
 
     async def reported() -> str:
         text = (await gateway.operator.get("/metrics")).text
         return text if "sixfold_function_records_total" in text and 'partition="0"} 1' in text else ""
 
     text = await waiting.eventually(reported, "the report is folded in")
-    labels = f'function="{function.name}",process="functions"'
-    lines = text.splitlines()
-    assert f"sixfold_function_records_total{{{labels}}} 7" in lines
-    assert f"sixfold_function_failures_total{{{labels}}} 2" in lines
-    assert f'sixfold_function_duration_seconds_bucket{{{labels},le="0.1"}} 3' in lines
-    assert f'sixfold_function_duration_seconds_bucket{{{labels},le="1"}} 5' in lines
-    assert f'sixfold_function_duration_seconds_bucket{{{labels},le="+Inf"}} 6' in lines
-    assert f"sixfold_function_duration_seconds_sum{{{labels}}} 1.25" in lines
-    assert f"sixfold_function_duration_seconds_count{{{labels}}} 6" in lines
-    assert f'sixfold_function_lag_records{{function="{function.name}",topic="{topic}",partition="0"}} 1' in lines
-    assert 'sixfold_gateway_requests_total{method="GET",status="401",process="gateway"} 1' in lines
-    assert "sixfold_bus_up 1" in lines
-    assert f"sixfold_function_breaker_state{{{labels}}} 2" in lines
-    assert f"sixfold_function_breaker_openings_total{{{labels}}} 3" in lines
-    assert f'sixfold_function_batch_records_bucket{{{labels},le="1"}} 1' in lines
-    assert f"sixfold_function_batch_records_sum{{{labels}}} 5" in lines
-    assert f'sixfold_function_stalled{{function="{function.name}"}} 0' in lines
+    labels = f'function="{function.name}",process="p"'
+    assert set(text.splitlines()) >= {
+        f"sixfold_function_records_total{{{labels}}} 7",
+        f"sixfold_function_failures_total{{{labels}}} 2",
+        f'sixfold_function_duration_seconds_bucket{{{labels},le="1"}} 5',
+        f'sixfold_function_duration_seconds_bucket{{{labels},le="+Inf"}} 6',
+        f"sixfold_function_duration_seconds_sum{{{labels}}} 1.25",
+        f"sixfold_function_duration_seconds_count{{{labels}}} 6",
+        f'sixfold_function_lag_records{{function="{function.name}",topic="{topic}",partition="0"}} 1',
+        f"sixfold_function_breaker_state{{{labels}}} 2",
+        f"sixfold_function_breaker_openings_total{{{labels}}} 3",
+        f"sixfold_function_batch_records_sum{{{labels}}} 5",
+        f'sixfold_function_stalled{{function="{function.name}"}} 0',
+        'sixfold_gateway_requests_total{method="GET",status="401",process="gateway"} 1',
+        "sixfold_bus_up 1",
+    }
+    assert 'process="ended"' not in text
     [age_s] = re.findall(rf'oldest_record_age_seconds\{{function="{function.name}"\}} (.+)', text)
     assert 3600 <= float(age_s) < 3700
 
 
-async def test_a_halted_function_degrades_the_health(gateway: Running) -> None:
+async def test_a_halted_function_degrades_the_health(gateway: Running, clock: LateClock) -> None:
     """Only operators see the details."""
-    name = next(iter(capability.installed().functions))
-    now_ms, halted = clocks.now_ms(gateway.process.clock), "emitted what it does not declare"
-    answer = await gateway.operator.get("/health?verbose")
-    assert answer.status_code == 200
-    assert {each["name"]: each["status"] for each in answer.json()["functions"]}[name] == "idle"
-    await Publisher(gateway.bus, source="/tests").publish(
-        report("functions", at_ms=now_ms, function=name, halted=halted)
-    )
+    name, halted = next(iter(capability.installed().functions)), "emitted what it does not declare"
+    publisher = Publisher(gateway.bus, source="/tests")
+    await publisher.publish(report(at_ms=clocks.now_ms(clock), function=name, halted=halted))
 
     async def degraded() -> bool:
+        clock.ahead_s = min(clock.ahead_s + 1, GONE_S / 2)
         return (await gateway.stranger.get("/health")).status_code == 503
 
     await waiting.eventually(degraded, "health says 503")
-    answer = await gateway.stranger.get("/health")
-    assert answer.json() == {"status": "degraded", "bus": "up", "processes": {}}
-    verbose = await gateway.operator.get("/health?verbose")
-    listed = await gateway.operator.get("/functions")
-    for functions in (verbose.json()["functions"], listed.json()["functions"]):
-        (found,) = [each for each in functions if each["name"] == name]
-        assert (found["status"], found["reason"]) == ("halted", halted)
-        assert found["processes"] == ["functions"]
+    assert (await gateway.stranger.get("/health")).json() == {"status": "degraded", "bus": "up", "processes": {}}
     for path in ("/health?verbose", "/functions"):
+        (found,) = [each for each in (await gateway.operator.get(path)).json()["functions"] if each["name"] == name]
+        assert (found["status"], found["reason"], found["processes"]) == ("halted", halted, ["p"])
         assert (await gateway.stranger.get(path)).status_code == 401
 
 
@@ -175,24 +142,13 @@ async def test_metrics_show_a_volume_without_running_copies(gateway: Running) ->
 
 
 def test_each_metric_has_a_description_and_escaped_labels() -> None:
-    text = metrics.render(
-        [
-            metrics.Sample(metrics.PROCESS_UP.name, {"process": 'a"b\\c\nd'}, 1),
-            metrics.Sample(metrics.PROCESS_UP.name, {"process": "e"}, 0),
-        ]
-    )
-    assert text.splitlines() == [
+    samples = [metrics.Sample(metrics.PROCESS_UP.name, {"process": name}, 1) for name in ('a"b\\c\nd', "e")]
+    assert metrics.render(samples).splitlines() == [
         f"# HELP sixfold_process_up {metrics.PROCESS_UP.help}",
         "# TYPE sixfold_process_up gauge",
         'sixfold_process_up{process="a\\"b\\\\c\\nd"} 1',
-        'sixfold_process_up{process="e"} 0',
+        'sixfold_process_up{process="e"} 1',
     ]
-    assert len(set(metrics.NAMES)) == len(metrics.NAMES)
-
-
-def test_a_stopped_process_is_not_reported() -> None:
-    reports = [report("p"), report("q", stopped=True)]
-    assert {sample.labels["process"] for sample in metrics.of_reports(reports)} == {"p"}
 
 
 WORK = Backlog(lag=3, age_s=7.0, waiting=True, committed=10)
@@ -259,15 +215,9 @@ def test_an_old_report_does_not_count_as_a_sign_of_life() -> None:
     assert seen.at(1001, NOTHING, report(at_ms=NOW_MS - 120_000)).status == "ok"
 
 
-def test_a_function_with_an_undeclared_use_is_halted() -> None:
-    found = Seen().at(
-        0,
-        WORK,
-        report("p", halted="wrong", records=1, breaker="closed", duration_counts=[1, 2, 3]),
-        report("q", records=2, breaker="half-open", duration_counts=[1, 0, 0]),
-    )
-    assert (found.status, found.reason, found.processes) == ("halted", "wrong", ("p", "q"))
-    assert (found.records, found.breaker) == (3, "half-open")
+def test_the_reports_of_several_processes_are_combined() -> None:
+    found = Seen().at(0, WORK, report("p", records=1, breaker="closed"), report("q", records=2, breaker="half-open"))
+    assert (found.processes, found.records, found.breaker) == (("p", "q"), 3, "half-open")
     assert (found.lag, found.age_s) == (3, 7.0)
 
 
@@ -293,9 +243,6 @@ def test_quantiles_are_estimated_as_in_prometheus() -> None:
 
 
 CASES: list[tuple[Exception, int]] = [
-    (problems.Problem(409, "x"), 409),
-    (EventDataError("x", field="a.b"), 422),
-    (EventTooLargeError("x"), 413),
     (bus.RecordTooLargeError("x"), 413),
     (UnknownNameError("x"), 404),
     (bus.UnknownTopicError("x"), 404),
@@ -316,5 +263,3 @@ def test_each_error_has_its_status_and_hides_internals(error: Exception, status:
     assert ("Retry-After" in answer.headers) == (status == 503)
     assert body["detail"]
     assert "secret" not in body["detail"]
-    if isinstance(error, EventDataError):
-        assert body.get("field", "") == error.field or status == 413

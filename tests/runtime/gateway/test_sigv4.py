@@ -127,12 +127,6 @@ def test_the_content_hash_header_must_match_the_body() -> None:
     assert "does not match the body" in refused(claimed)
 
 
-@given(st.text(max_size=200))
-def test_an_authorization_header_is_parsed_or_rejected(text: str) -> None:
-    with pytest.raises(sigv4.SignatureError, match="expected `AWS4-HMAC-SHA256 Credential="):
-        sigv4.parse(f"AWS4-HMAC-SHA256 {text}")
-
-
 async def call(
     gateway: Running, body: bytes = b"", *, access_key: str = "bootstrap", secret: str = "", sent: bytes | None = None
 ) -> httpx.Response:

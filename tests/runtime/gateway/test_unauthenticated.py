@@ -20,12 +20,11 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 from tests.functions.kms.local_system import everything
 from tests.runtime.cli.commands import Sixfold
-from tests.runtime.gateway.conftest import Running, running
+from tests.runtime.gateway.conftest import LateClock, Running, running
 from tests.runtime.gateway.test_auth import HEALTH, arrived, ask, connected, signed
 from tests.support.patience import PATIENCE
 from tests.support.waiting import eventually
 
-from sixfold import clock as clocks
 from sixfold.files import credentials, system_file
 from sixfold.gateway import auth, server
 from sixfold.gateway.auth import HostNames
@@ -34,18 +33,6 @@ from sixfold.gateway.aws import endpoint
 ASSUME = b"Action=AssumeRoleWithWebIdentity&Version=2011-06-15"
 POST = b"POST / HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/x-www-form-urlencoded\r\n"
 SOON_S = 5.0
-
-
-class LateClock(clocks.SystemClock):
-    ahead_s = 0.0
-
-    def monotonic(self) -> float:
-        return super().monotonic() + self.ahead_s
-
-
-@pytest.fixture
-def clock() -> LateClock:
-    return LateClock()
 
 
 @pytest.mark.parametrize(
