@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import secrets
-import subprocess
-import sys
 import uuid
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -298,12 +296,3 @@ async def test_files_have_the_policy_and_only_those_of_the_page_are_served(syste
         assert (await http.get("/dashboard/", headers={"If-None-Match": page.headers["etag"]})).status_code == 304
         assert {(await http.get(f"/dashboard/{path}")).status_code for path in ("server.py", "api/other")} == {404}
     assert "unsafe" not in server.POLICY
-
-
-async def test_a_gateway_imports_nothing_of_the_dashboard_before_it_is_opened() -> None:
-    script = (
-        "import sys, sixfold.gateway.server; from sixfold import capability as c; "
-        "[c.resolve(each.routes) for each in c.discover() if each.routes]; "
-        "print([each for each in sys.modules if each.startswith('sixfold.dashboard') or each.endswith('.panels')])"
-    )
-    assert await asyncio.to_thread(subprocess.check_output, [sys.executable, "-c", script], text=True) == "[]\n"

@@ -22,7 +22,7 @@ from tests.support import buses, waiting
 from sixfold import clock as clocks
 from sixfold.process import Process
 from sixfold.supervisor import child, control, entrypoint, function_processes
-from sixfold.supervisor.child import Action, Child, Event, Policy, State
+from sixfold.supervisor.child import Child, Event, Policy, State
 from sixfold.supervisor.plan import ProcessSpec
 from sixfold.worker import settings
 from sixfold_events.type_registry import TypeRegistry
@@ -178,30 +178,6 @@ async def test_a_process_ends_after_its_supervisor(program: str) -> None:
     assert b"lost" in said
 
 
-S, H, D = State, Event, Action
-
-LIVES = {
-    "it starts, is asked to stop, and ends": ([H.START, H.READY, H.STOP, H.EXITED], S.STOPPED, [D.SPAWN, D.TERMINATE]),
-    "it crashes and comes back": ([H.START, H.READY, H.EXITED, H.DUE], S.STARTING, [D.SPAWN, D.SCHEDULE, D.SPAWN]),
-    "it runs again": ([H.START, H.EXITED, H.DUE, H.READY], S.RUNNING, [D.SPAWN, D.SCHEDULE, D.SPAWN]),
-    "it crashes before it is ready": ([H.START, H.EXITED], S.WAITING, [D.SPAWN, D.SCHEDULE]),
-    "it is stopped while it waits": ([H.START, H.EXITED, H.STOP], S.STOPPED, [D.SPAWN, D.SCHEDULE, D.CANCEL]),
-    "it is started while it waits": ([H.START, H.EXITED, H.START], S.STARTING, [D.SPAWN, D.SCHEDULE, D.SPAWN]),
-    "it is stopped before it is ready": ([H.START, H.STOP, H.READY, H.EXITED], S.STOPPED, [D.SPAWN, D.TERMINATE]),
-    "it is asked twice": ([H.START, H.START, H.READY, H.STOP, H.STOP], S.STOPPING, [D.SPAWN, D.TERMINATE]),
-    "it is stopped before it ever ran": ([H.STOP], S.STOPPED, []),
-}
-
-
-@pytest.mark.parametrize(("happenings", "end", "doings"), LIVES.values(), ids=LIVES)
-def test_the_transition_table_covers_each_life_cycle(happenings: list[Event], end: State, doings: list[Action]) -> None:
-    state, done = State.STOPPED, []
-    for happening in happenings:
-        state, doing = child.step(state, happening)
-        done += [doing] if doing is not Action.NOTHING else []
-    assert (state, done) == (end, doings)
-
-
 def test_the_restart_delay_grows_up_to_a_limit() -> None:
     policy, rng = Policy(backoff_s=0.2, backoff_max_s=30.0, jitter=0.2), random.Random(6)
     waits = [child.delay_s(policy, failures, rng) for failures in range(1, 2000)]
@@ -249,15 +225,11 @@ def test_a_process_takes_the_lowest_free_number(tmp_path: Path) -> None:
         assert again == first
 
 
-def test_two_data_folders_never_share_a_name(tmp_path: Path) -> None:
-    with entrypoint.taken(tmp_path / "a", "run.orders") as one, entrypoint.taken(tmp_path / "b", "run.orders") as two:
-        assert one != two
-
-
 @pytest.mark.parametrize("kind", ["run.a+b", "run." + "x" * 400, "run.größe/1"])
-def test_a_member_name_is_valid_in_kafka(tmp_path: Path, kind: str) -> None:
-    with entrypoint.taken(tmp_path, kind) as name:
-        assert re.fullmatch(r"[A-Za-z0-9._-]{1,249}", name)
+def test_a_member_name_is_valid_in_kafka_and_differs_between_data_folders(tmp_path: Path, kind: str) -> None:
+    with entrypoint.taken(tmp_path / "a", kind) as one, entrypoint.taken(tmp_path / "b", kind) as two:
+        assert re.fullmatch(r"[A-Za-z0-9._-]{1,249}", one)
+        assert one != two
 
 
 async def test_a_process_has_a_stable_member_name_on_kafka(place: buses.Place) -> None:

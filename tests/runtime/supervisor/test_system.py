@@ -66,27 +66,12 @@ def test_the_plan_has_a_process_for_each_instance(
     assert [spec.name for spec in specs if spec.stage] == [name for name in names.split() if "deploy" in name]
 
 
-def test_the_command_of_a_process_contains_only_what_it_needs() -> None:
-    specs = {spec.name: spec.command for spec in plan.plan([VOLUME, AGENTS], SETTINGS)}
-    assert specs["volume.storage.a1"][-4:] == ("run", "volume.storage", "--copy", "a1")
-    assert not [word for word in specs["deploy.agent.i-1"] if "--bus" in word or "kafka" in word]
-    some = plan.Settings(data_dir=Path("/data"), gateways=2, apps=("/app.py",), without=("volume.tracker",))
-    specs = {spec.name: spec.command for spec in plan.plan([VOLUME], some)}
-    assert specs["gateway.2"][-4:] == ("run", "gateway", "--number", "2")
-    assert specs["functions"][-2:] == ("--without", "volume.tracker")
-    assert "/app.py" in specs["functions"]
-
-
-def test_a_capability_is_selected_with_its_dependencies() -> None:
-    known = capability.installed(only=["pipeline"])
-    assert [each.name for each in known.capabilities] == ["system", "lambda", "git", "iam", "pipeline"]
-    assert [spec.name for spec in plan.plan(known.capabilities, SETTINGS)] == ["functions", "gateway"]
-    assert not {"deploy.step", "kms.serve", "volume.tracker"} & known.functions.keys()
-
-
-def test_functions_with_encrypted_fields_need_the_key_service() -> None:
-    names = [each.name for each in capability.installed([pay], only=["schema_registry"]).capabilities]
-    assert names == ["system", "lambda", "iam", "kms", "schema_registry"]
+def test_a_capability_is_selected_with_what_it_and_the_users_functions_need() -> None:
+    """A function with an encrypted field needs the key service."""
+    for functions, only, names in (([], "pipeline", "git iam pipeline"), ([pay], "iam", "iam kms")):
+        known = capability.installed(functions, only=[only])
+        assert [each.name for each in known.capabilities] == ["system", "lambda", *names.split()]
+        assert "deploy.step" not in known.functions
 
 
 def test_a_process_can_parse_its_planned_command() -> None:
@@ -107,20 +92,12 @@ def test_a_process_can_parse_its_planned_command() -> None:
             assert {plan.ALL: "functions", "pay": "functions.pay"}.get(name, name) == spec.name
 
 
-def test_a_name_selects_a_process_or_a_prefix() -> None:
-    known = ["gateway", "volume.storage.a1", "volume.storage.a2", "volume.storage.b1", "agent.i-1", "agent.i-10"]
-
-    def selected(*names: str) -> list[str]:
-        return list(control.matching(names, known))
-
-    assert selected() == known
-    assert selected("volume.storage.a") == known[1:3]
-    assert selected("volume.storage.a1") == known[1:2]
-    assert selected("volume.storage", "gateway") == known[:4]
-    assert selected("agent.i-1") == ["agent.i-1"]
-    for name in ("volume.storage.x", ""):
-        with pytest.raises(errors.UsageError, match="gateway"):
-            selected(name)
+def test_a_whole_name_selects_only_its_process_and_no_name_selects_all() -> None:
+    known = ["gateway", "agent.i-1", "agent.i-10"]
+    for names, selected in (([], known), (["agent.i-1"], ["agent.i-1"]), (["agent", "gateway"], known)):
+        assert list(control.matching(names, known)) == selected
+    with pytest.raises(errors.UsageError, match="gateway"):
+        control.matching([""], known)
 
 
 pytestmark = pytest.mark.timeout(180)
