@@ -89,14 +89,12 @@ class Cloud:
         self.api.create_deployment_group(**names, serviceRoleArn=self.role, autoScalingGroups=[name], **settings)
         return names
 
-    def revision(self, files: Mapping[str, str]) -> Json:
-        """The location of a revision in the system's own store."""
-        place = {"bucket": sources.OWN_BUCKET, "key": self.loop.call(self.system.store, files), "bundleType": "tgz"}
-        return {"revisionType": "S3", "s3Location": place}
-
     def create(self, names: Mapping[str, str], files: Mapping[str, str] | None = None, **options: Any) -> str:
         """The id of a new deployment, by default of the sample."""
-        revision = self.revision(files) if files else SAMPLE
+        revision = SAMPLE
+        if files:
+            place = {"bucket": sources.OWN_BUCKET, "key": self.loop.call(self.system.store, files), "bundleType": "tgz"}
+            revision = {"revisionType": "S3", "s3Location": place}
         return str(self.api.create_deployment(**names, revision=revision, **options)["deploymentId"])
 
     def deploy(self, names: Mapping[str, str], files: Mapping[str, str], **options: Any) -> Json:
@@ -133,27 +131,17 @@ class _Store(http.server.BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(packed.getvalue())
 
-    do_OPTIONS = do_GET  # noqa: N815 (HAProxy's health check)
-
     def log_message(self, format: str, *args: Any) -> None:  # noqa: A002
         pass
 
 
 @contextlib.contextmanager
-def serving(address: str, port: int) -> Iterator[int]:
-    """Serves the sample, which also answers health checks. Yields the port."""
-    with http.server.ThreadingHTTPServer((address, port), _Store) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        try:
-            yield server.server_port
-        finally:
-            server.shutdown()
-
-
-@contextlib.contextmanager
 def running_cloud(data_dir: Path) -> Iterator[Cloud]:
     with contextlib.ExitStack() as stack:
-        port = stack.enter_context(serving("127.0.0.1", 0))
+        store = stack.enter_context(http.server.ThreadingHTTPServer(("127.0.0.1", 0), _Store))
+        threading.Thread(target=store.serve_forever, daemon=True).start()
+        stack.callback(store.shutdown)
+        port = store.server_port
         patch = stack.enter_context(pytest.MonkeyPatch.context())
         patch.setenv(sources.S3_ENDPOINT, f"http://127.0.0.1:{port}")
         patch.setenv(settings.ANSWER, "3600")  # a deployment to an instance without an agent stays in progress

@@ -1,11 +1,12 @@
-"""Fixtures of the deploy room."""
+"""Fixtures of the tests of deployments."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 
 import pytest
 import pytest_asyncio
+from tests.functions.deploy.cloud import Cloud, running_cloud
 from tests.functions.deploy.local_system import System, running_system
 
 
@@ -13,4 +14,10 @@ from tests.functions.deploy.local_system import System, running_system
 async def system(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[System]:
     """A system without agents. A module's tests share it: each has instances and deployments of its own."""
     async with running_system(tmp_path_factory.mktemp("system") / "data") as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cloud]:
+    with running_cloud(tmp_path_factory.mktemp("cloud") / "data") as running:
         yield running

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import json
 import logging
 import os
 import re
@@ -18,7 +17,6 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import httpx
-import msgspec
 import uvicorn
 from tests.functions.kms.local_system import quick
 from tests.support.waiting import eventually
@@ -32,20 +30,13 @@ from sixfold.publisher import Publisher
 from sixfold.telemetry import logs
 from sixfold.worker import runner
 from sixfold_events import Event
-from sixfold_events.types.deploy import (
-    DeploymentChanged,
-    DeploymentFinished,
-    DeploymentRequested,
-    DeploymentStepReported,
-)
+from sixfold_events.types.deploy import AgentCommandIssued, DeploymentChanged, DeploymentFinished, DeploymentRequested
 from sixfold_functions.deploy import catalog, client, registration, signed_command
 from sixfold_functions.deploy.capability import capability
 from sixfold_functions.deploy.revision import bundle
 from sixfold_functions.iam.capability import capability as identity
 
 E = TypeVar("E", bound=Event)
-ROOT = Path(__file__).parents[3]
-EXAMPLE = ROOT / "examples" / "05-web-service"
 READY = re.compile(r"^ready$|action=ready\b", re.MULTILINE)
 
 
@@ -86,7 +77,7 @@ class Door:
 
 @dataclasses.dataclass
 class System:
-    """What a test holds in its hands."""
+    """The running functions, their gateway, and the agents that a test has started."""
 
     process: Process
     """That of the functions."""
@@ -98,10 +89,11 @@ class System:
     def url(self) -> str:
         return self.gateway.url
 
-    def as_instance(self, instance: str, fleet: str = "production") -> dict[str, str]:
-        """Headers that show an instance's credential. The instance joins `fleet` with its first poll."""
-        credential = registration.credential_of(self.data_dir, instance, fleet)
-        return {"Authorization": f"Bearer {credentials.token(credential)}"}
+    def client(self, instance: str, fleet: str = "production") -> httpx.AsyncClient:
+        """A client that shows an instance's credential. The instance joins `fleet` with its first poll."""
+        token = credentials.token(registration.credential_of(self.data_dir, instance, fleet))
+        headers = {"Authorization": f"Bearer {token}"}
+        return httpx.AsyncClient(base_url=self.url, trust_env=False, headers=headers, timeout=40)
 
     def folder(self, instance: str) -> Path:
         return self.data_dir / "deploy" / "instances" / instance
@@ -145,30 +137,15 @@ class System:
         await agent.wait()
 
     async def store(self, files: Mapping[str, str]) -> str:
-        """The artifact of a revision with these files; scripts are executable."""
-        folder = self.data_dir / "packing"
+        """The artifact of a revision with these files."""
+        folder, packed = self.data_dir / "packing", self.data_dir / "packed.tar.gz"
         shutil.rmtree(folder, ignore_errors=True)
-        for name, text in files.items():
-            path = folder / name
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_text(text)
-            path.chmod(0o755 if name.endswith(".sh") else 0o644)
-        packed = self.data_dir / "packed.tar.gz"
-        bundle.pack(folder, packed)
+        bundle.pack(written(folder, files), packed)
         return await content_store.FolderObjects(self.data_dir / "artifacts").put(packed)
 
-    async def request(
-        self, name: str, artifact: str, *, revision: str = "", group: str = "production", **more: Any
-    ) -> None:
-        wanted = DeploymentRequested(
-            deployment_id=name,
-            application="web",
-            group=group,
-            revision=revision or f"revision-{name}",
-            artifact=artifact,
-            creator="user",
-        )
-        await Publisher(self.process.require_bus(), source="/test").publish(msgspec.structs.replace(wanted, **more))
+    async def request(self, name: str, files: Mapping[str, str], **more: Any) -> None:
+        wanted = requested(name, await self.store(files), **more)
+        await Publisher(self.process.require_bus(), source="/test").publish(wanted)
 
     async def state(self, name: str, wanted: Callable[[DeploymentChanged], object] = bool) -> DeploymentChanged:
         """The state of a deployment, once it is as wanted."""
@@ -181,11 +158,14 @@ class System:
         assert found is not None
         return found
 
-    async def finished(self, name: str, deadline_s: float = 60.0) -> DeploymentFinished:
-        found = await self.eventually(DeploymentFinished, lambda each: each.deployment_id == name, deadline_s)
-        return found[0]
+    async def finished(self, name: str) -> DeploymentFinished:
+        return (await self.eventually(DeploymentFinished, lambda each: each.deployment_id == name))[0]
 
-    async def eventually(self, cls: type[E], wanted: Callable[[E], bool], deadline_s: float = 30.0) -> list[E]:
+    async def commanded(self, name: str) -> AgentCommandIssued:
+        """The first command of a deployment."""
+        return (await self.eventually(AgentCommandIssued, lambda each: each.deployment_id == name))[0]
+
+    async def eventually(self, cls: type[E], wanted: Callable[[E], bool], deadline_s: float = 60.0) -> list[E]:
         """The events of a type that are wanted, once there is one."""
 
         async def look() -> list[E]:
@@ -195,40 +175,38 @@ class System:
         return await eventually(check, f"a {cls.__name__} that is wanted", deadline_s)
 
     async def deploy(self, name: str, files: Mapping[str, str], **options: Any) -> DeploymentFinished:
-        await self.request(name, await self.store(files), **options)
+        await self.request(name, files, **options)
         return await self.finished(name)
 
     async def events(self, cls: type[E]) -> list[E]:
         return [event async for event in client.read(self.process, cls)]
 
-    async def steps(self, name: str, instance: str) -> list[tuple[str, str]]:
-        """(lifecycle event, status) as an instance reported them, in the log's order."""
-        found = [each for each in await self.events(DeploymentStepReported) if each.deployment_id == name]
-        steps = [each.step for each in found if each.step and each.instance == instance]
-        return list(dict.fromkeys((each.lifecycle_event, each.status) for each in steps))  # reports may come twice
 
-    def answers(self, instance: str) -> dict[str, str]:
-        state = json.loads((self.folder(instance) / "root" / "run" / "web.json").read_text())
-        answer = httpx.get(f"{state['url']}/version", trust_env=False, timeout=10)
-        return dict(answer.json())
+def requested(name: str, artifact: str, **changes: Any) -> DeploymentRequested:
+    usual = {"application": "web", "group": "production", "revision": f"revision-{name}", "creator": "user"}
+    return DeploymentRequested(deployment_id=name, artifact=artifact, **usual | changes)
 
 
-def web_service(revision: str, change: Callable[[dict[str, str]], None] | None = None) -> dict[str, str]:
-    """The files of examples/05-web-service as built from `revision`, with a change."""
-    names = [path for path in EXAMPLE.rglob("*") if path.is_file() and "__pycache__" not in path.parts]
-    files = {str(path.relative_to(EXAMPLE)): path.read_text() for path in names}
-    files["REVISION"] = f"{revision}\n"
-    if change:
-        change(files)
-    return files
+def written(folder: Path, files: Mapping[str, str]) -> Path:
+    """The folder, with these files in it. Scripts are executable."""
+    for name, text in files.items():
+        path = folder / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+        path.chmod(0o755 if name.endswith(".sh") else 0o644)
+    return folder
 
 
-def hooks(**scripts: str) -> dict[str, str]:
-    """A revision without files whose hooks are these shell commands, a minute each."""
+async def pid_in(path: Path) -> int:
+    return int(await eventually(lambda: path.exists() and path.read_text().strip(), f"{path} has a process id"))
+
+
+def hooks(timeout_s: int = 600, /, **scripts: str) -> dict[str, str]:
+    """A revision without files whose hooks are these shell commands."""
     spec = "version: 0.0\nos: linux\nhooks:\n"
     files = {}
     for event, script in scripts.items():
-        spec += f"  {event}:\n    - location: {event}.sh\n      timeout: 60\n"
+        spec += f"  {event}:\n    - location: {event}.sh\n      timeout: {timeout_s}\n"
         files[f"{event}.sh"] = f"#!/bin/sh\n{script}\n"
     return {"appspec.yml": spec, **files}
 
@@ -242,13 +220,9 @@ async def running_system(data_dir: Path, *others: Capability) -> AsyncIterator[S
     async with open_bus("embedded:", data_dir=data_dir) as bus:
         await bus.create_topics(catalogue.topics)
         process = Process(name="test", data_dir=data_dir, registry=catalogue.registry, bus=bus)
+        wanted = [quick(each) for served in (capability, *others) for each in functions_of(served)]
         functions = asyncio.create_task(
-            runner.run_functions(
-                process,
-                [quick(each) for served in (capability, *others) for each in functions_of(served)],
-                stopping=process.stopping,
-                topics=catalogue.topics,
-            )
+            runner.run_functions(process, wanted, stopping=process.stopping, topics=catalogue.topics)
         )
         gateway = Door(process, (capability, *others))
         await gateway.open()
@@ -261,13 +235,4 @@ async def running_system(data_dir: Path, *others: Capability) -> AsyncIterator[S
             await gateway.close()
             process.stopping.set()
             await functions
-            _end_services(data_dir / "deploy" / "instances")
             await process.resources.close()
-
-
-def _end_services(instances: Path) -> None:
-    for state in instances.glob("*/root/run/web.json"):
-        pid = json.loads(state.read_text())["pid"]
-        with contextlib.suppress(OSError):
-            if str(state).encode() in Path(f"/proc/{pid}/cmdline").read_bytes():
-                os.kill(pid, signal.SIGKILL)

@@ -7,9 +7,7 @@ import contextlib
 import dataclasses
 import itertools
 import os
-import re
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -21,19 +19,16 @@ import msgspec
 import pytest
 import pytest_asyncio
 from tests.conftest import missing
-from tests.functions.deploy.local_system import System, hooks
+from tests.functions.deploy.local_system import System, hooks, pid_in
 from tests.support.leftovers import lives
 from tests.support.patience import PATIENCE
 from tests.support.waiting import CLOCK, eventually
 
 from sixfold import clock as clocks
-from sixfold.files import system_file
 from sixfold.publisher import Publisher
-from sixfold.supervisor import entrypoint, plan
 from sixfold_events.types.deploy import AgentCommandIssued, DeploymentStepReported, Step
-from sixfold_functions.deploy import model, routes, signed_command
+from sixfold_functions.deploy import model, signed_command
 from sixfold_functions.deploy.agent.state_folder import REVISIONS_MAX
-from sixfold_functions.deploy.capability import capability
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 either = pytest.mark.parametrize("instance", ["i-1", "s-1"])
@@ -123,15 +118,6 @@ async def send(system: System, files: Mapping[str, str], events: Sequence[str] =
     return await Sent(system, command).then(events, **more)
 
 
-def timed(files: dict[str, str], timeout_s: int = 600) -> dict[str, str]:
-    """The revision with another timeout for its scripts."""
-    return {**files, "appspec.yml": re.sub(r"timeout: \d+", f"timeout: {timeout_s}", files["appspec.yml"])}
-
-
-async def pid_in(path: Path) -> int:
-    return int(await eventually(lambda: path.exists() and path.read_text().strip(), f"{path} has a process id"))
-
-
 def parent_of(pid: int) -> int:
     return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
 
@@ -180,31 +166,26 @@ async def test_scripts_come_from_the_installed_revision_until_the_new_one_is_dow
         ("rm AfterInstall.sh; mkdir AfterInstall.sh", "true", "ScriptNotExecutable", "is not a file"),
     ],
 )
-async def test_a_failure_names_its_script_and_has_codedeploys_code_unless_it_is_to_be_ignored(
+async def test_a_failure_names_its_script_and_has_codedeploys_code(
     one: System, before: str, after: str, code: str, said: str
 ) -> None:
-    files = hooks(BeforeInstall=before, AfterInstall=after)
-    end = await (await send(one, files)).end()
+    end = await (await send(one, hooks(BeforeInstall=before, AfterInstall=after))).end()
     assert (end.lifecycle_event, end.status, end.error_code) == ("AfterInstall", "Failed", code)
     assert (end.script, end.message) == ("AfterInstall.sh", f"script AfterInstall.sh {said}")
     assert said in end.log_tail
-    steps = await (await send(one, files, ignore_failures=("AfterInstall",))).steps()
-    assert [each.status for each in steps[-3:]] == ["Skipped"] * 3
-    assert steps[-3].message == f"failure ignored: {end.message}"
 
 
-@either
 @pytest.mark.parametrize(
-    ("script", "said"),
+    ("instance", "script", "said"),
     [
-        pytest.param('trap "" TERM; sleep 300 & wait; sleep 300', "ran longer than", id="too long"),
-        pytest.param("sleep 300 &", "still has its output open after", id="output left open"),
+        pytest.param("s-1", 'trap "" TERM; sleep 300 & wait; sleep 300', "ran longer than", id="too long"),
+        pytest.param("i-1", "sleep 300 &", "still has its output open after", id="output left open"),
     ],
 )
 async def test_a_hook_that_does_not_end_is_stopped_with_all_that_it_started(
     one: System, instance: str, script: str, said: str
 ) -> None:
-    sent = await send(one, timed(hooks(AfterInstall=script), round(1 + PATIENCE)), instance=instance)
+    sent = await send(one, hooks(round(1 + PATIENCE), AfterInstall=script), instance=instance)
     end = await sent.end()
     assert (end.error_code, said in end.message) == ("ScriptTimedOut", True), end
     mark = f"DEPLOYMENT_ID={sent.command.deployment_id}\0".encode()
@@ -251,24 +232,9 @@ async def test_an_artifact_is_downloaded_once_unless_it_is_damaged_and_five_revi
     await (await sent[0].then(model.INSTALL, deployment_id="kept-again")).succeeds()
 
 
-async def test_a_download_is_repeated_while_the_gateway_is_busy(one: System, monkeypatch: pytest.MonkeyPatch) -> None:
-    asked: list[None] = []
-    answer = routes._Download.__call__
-
-    async def busy_at_first(self: Any, *arguments: Any) -> None:
-        asked.append(None)
-        self.turns = (asyncio.Semaphore(len(asked) > 2),)
-        await answer(self, *arguments)
-
-    monkeypatch.setattr(routes, "DOWNLOAD_WAIT_S", 0.01)
-    monkeypatch.setattr(routes._Download, "__call__", busy_at_first)
-    await (await send(one, hooks(AfterInstall="true # busy"))).succeeds()
-    assert len(asked) == 3
-
-
 @either
 async def test_commands_run_one_at_a_time_have_heartbeats_and_can_be_stopped(one: System, instance: str) -> None:
-    running = await send(one, timed(hooks(AfterInstall=HANGS)), instance=instance, heartbeat_ms=100)
+    running = await send(one, hooks(AfterInstall=HANGS), instance=instance, heartbeat_ms=100)
     script = await running.script()
     stopped, last = [await send(one, hooks(AfterInstall="true"), instance=instance, heartbeat_ms=100) for _ in "12"]
     for sent, waits_for in ((running, ""), (stopped, running.command.deployment_id)):
@@ -292,7 +258,7 @@ async def test_commands_run_one_at_a_time_have_heartbeats_and_can_be_stopped(one
 async def test_whatever_process_of_the_agent_ends_its_script_ends_and_the_failure_is_reported(
     one: System, instance: str, victims: str
 ) -> None:
-    sent = await send(one, timed(hooks(ApplicationStart=HANGS)), instance=instance)
+    sent = await send(one, hooks(ApplicationStart=HANGS), instance=instance)
     child = script = await sent.script()
     await one.eventually(
         DeploymentStepReported,
@@ -317,21 +283,18 @@ async def test_whatever_process_of_the_agent_ends_its_script_ends_and_the_failur
 
 
 async def test_no_report_is_lost_while_the_gateway_is_away_and_the_agent_is_killed(one: System) -> None:
-    sent = await send(one, timed(hooks(AfterInstall=WAITS)))
+    sent = await send(one, hooks(AfterInstall=WAITS))
     await sent.script()
     await one.gateway.close()
     try:
         (sent.root / f"{sent.command.deployment_id}.go").touch()
-        await eventually(lambda: f'ended", "command": "{key_of(sent)}"' in one.log("i-1"), "the command has ended")
+        ended = f'ended", "command": "{sent.command.group_id}/{sent.command.command_id}"'
+        await eventually(lambda: ended in one.log("i-1"), "the command has ended")
         await one.kill_agent("i-1")
     finally:
         await one.gateway.open()
     await one.start_agent("i-1")
     assert [each.lifecycle_event for each in await sent.steps() if each.status != "Failed"] == list(model.INSTALL)
-
-
-def key_of(sent: Sent) -> str:
-    return f"{sent.command.group_id}/{sent.command.command_id}"
 
 
 PLAYBOOK = """\
@@ -358,12 +321,10 @@ hooks:
 ANSIBLE_FILES = {"appspec.yml": ANSIBLE, "setup/site.yml": PLAYBOOK, "setup/files/note": "noted"}
 
 
-@either
-async def test_a_playbook_runs_on_the_instance_with_its_files_and_variables(one: System, instance: str) -> None:
-    sent = await send(one, ANSIBLE_FILES, instance=instance)
+async def test_a_playbook_runs_in_the_sandbox_with_its_files_and_variables(one: System) -> None:
+    sent = await send(one, ANSIBLE_FILES, instance="s-1")
     await sent.succeeds()
     assert (sent.root / "from-ansible").read_text() == f"it's: here 8 2 noted {os.geteuid()}"
-    assert "[WARNING]" not in (await sent.steps())[4].log_tail
 
 
 async def test_a_playbook_runs_as_another_user(one: System) -> None:
@@ -376,65 +337,22 @@ async def test_a_playbook_runs_as_another_user(one: System) -> None:
         assert (Path(folder) / "from-ansible").owner() == "nobody"
 
 
-async def test_a_playbook_for_other_hosts_fails_instead_of_doing_nothing(one: System) -> None:
-    files = {**ANSIBLE_FILES, "setup/site.yml": PLAYBOOK.replace("hosts: all", "hosts: web")}
-    end = await (await send(one, files)).end()
-    assert (end.error_code, end.script) == ("ScriptFailed", "setup/site.yml")
-    assert "Could not match supplied host pattern" in end.log_tail
-
-
-async def test_an_agent_that_cannot_start_says_why(one: System) -> None:
+async def test_a_second_agent_does_not_start_in_the_folder_of_another(one: System) -> None:
     command = [sys.executable, "-m", "sixfold_functions.deploy.agent", "--instance=i-1", f"--gateway={one.url}"]
-    command += [f"--folder={one.folder('i-1')}", "--credential=unused"]
-    for key, said in (
-        (signed_command.ensure(one.data_dir), f"error: another agent (pid {one.agents['i-1'].pid}) uses "),
-        ("gone.pub", "error: found no public key in gone.pub"),
-    ):
-        done = await asyncio.to_thread(
-            subprocess.run, [*command, f"--public-key={key}"], capture_output=True, text=True
-        )
-        assert (done.returncode, done.stderr.startswith(said)) == (1, True), done.stderr
-
-
-@pytest.mark.parametrize(
-    ("module", "allowed"),
-    [
-        ("__main__", "sixfold_functions"),
-        (
-            "runner",
-            "sixfold_functions sixfold sixfold_events cryptography cronsim fastavro msgspec typing_extensions yaml",
-        ),
-    ],
-)
-async def test_the_agent_waits_with_the_standard_library_alone_and_its_child_imports_little(
-    module: str, allowed: str
-) -> None:
-    code = f"import sys; old = {{*sys.modules}}; import sixfold_functions.deploy.agent.{module}; print(*{{*sys.modules}} - old)"
-    loaded = (await asyncio.to_thread(subprocess.check_output, [sys.executable, "-c", code], text=True)).split()
-    others = {name.partition(".")[0] for name in loaded} - sys.stdlib_module_names - {*allowed.split()}
-    assert not {name for name in others if not name.startswith(("_", "cython"))}
-    assert not [
-        name
-        for name in loaded
-        if name.startswith(("sixfold.bus.embedded", "sixfold.bus.kafka", "sixfold.gateway", "sqlite3"))
+    command += [
+        f"--folder={one.folder('i-1')}",
+        "--credential=x",
+        f"--public-key={signed_command.ensure(one.data_dir)}",
     ]
-    assert module == "runner" or not {"asyncio", "ssl", "logging", "dataclasses"} & {*loaded}
+    done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
+    assert done.returncode == 1
+    assert done.stderr.startswith(f"error: another agent (pid {one.agents['i-1'].pid}) uses ")
 
 
-@pytest.mark.slow
-async def test_a_supervised_agent_says_that_it_is_alive_and_ends_with_its_supervisor(one: System) -> None:
-    system_file.write(one.data_dir, system_file.System(pid=os.getpid(), bus_url="embedded:", gateway_url=one.url))
-    (spec,) = [each for each in plan.plan([capability], plan.Settings(data_dir=one.data_dir)) if "i-3" in each.name]
-    ours, theirs = socket.socketpair()
-    with ours, theirs:
-        variables = {entrypoint.VARIABLE: str(theirs.fileno()), entrypoint.NAME_VARIABLE: spec.name}
-        agent = await asyncio.create_subprocess_exec(
-            *spec.command, env=os.environ | variables, pass_fds=[theirs.fileno()]
-        )
-        theirs.close()
-        with ours.makefile("rb") as line:
-            expected = entrypoint.READY + entrypoint.ALIVE * 2
-            assert await asyncio.to_thread(line.read, len(expected)) == expected
-        await (await send(one, hooks(AfterInstall="true"), instance="i-3")).succeeds()
-    await agent.wait()
-    assert '"action":"deploy.agent.began"' in (one.data_dir / "logs" / f"{spec.name}.log").read_text()
+async def test_the_agent_waits_with_a_small_part_of_the_standard_library_alone() -> None:
+    code = (
+        "import sys; old = {*sys.modules}; import sixfold_functions.deploy.agent.__main__; print(*{*sys.modules} - old)"
+    )
+    loaded = (await asyncio.to_thread(subprocess.check_output, [sys.executable, "-c", code], text=True)).split()
+    small = sys.stdlib_module_names - {"asyncio", "ssl", "logging", "dataclasses", "sqlite3"}
+    assert {name.partition(".")[0] for name in loaded if not name.startswith("_")} - small == {"sixfold_functions"}

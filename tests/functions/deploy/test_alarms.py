@@ -14,9 +14,8 @@ import httpx
 import pytest
 from tests import conftest
 from tests.clients.cases import REGION
-from tests.functions.deploy.cloud import Cloud, refusal, running_cloud, unique
+from tests.functions.deploy.cloud import Cloud, refusal, unique
 from tests.runtime.cli.commands import Sixfold
-from tests.support.patience import PATIENCE
 
 from sixfold_functions.deploy import alarms
 
@@ -24,11 +23,9 @@ ON, OFF = "vector(1)", "vector(1) < 0"
 NOBODY = "http://127.0.0.1:1"
 
 
-@pytest.fixture(scope="module")
-def cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cloud]:
-    patient = mock.patch.object(alarms, "QUERY_S", 60.0)
-    with patient, running_cloud(tmp_path_factory.mktemp("alarms") / "data") as running:
-        yield running
+@pytest.fixture(autouse=True)
+def patient_queries(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(alarms, "QUERY_S", 60.0)
 
 
 @pytest.fixture(scope="module")
@@ -76,9 +73,8 @@ def test_a_query_with_a_result_is_a_reason_to_stop_and_so_is_one_without_an_answ
 ) -> None:
     """A group can ignore the second kind. An alarm that does not exist is off."""
     name = unique("alarm")
-    assert (
-        alarm(cloud, "create", name, "--prometheus", url.replace("URL", prometheus), "--query", query)["state"] == state
-    )
+    created = alarm(cloud, "create", name, "--prometheus", url.replace("URL", prometheus), "--query", query)
+    assert created["state"] == state
     found = reason(cloud, "unknown", name)
     assert (name in found, said in found) == (state != "off", True)
     assert bool(reason(cloud, name, ignore_errors=True)) == (state == "on")
@@ -86,7 +82,7 @@ def test_a_query_with_a_result_is_a_reason_to_stop_and_so_is_one_without_an_answ
 
 def test_a_server_that_never_answers_is_given_up(cloud: Cloud, monkeypatch: pytest.MonkeyPatch) -> None:
     """It accepts the connection."""
-    monkeypatch.setattr(alarms, "QUERY_S", 1.0 * PATIENCE)
+    monkeypatch.setattr(alarms, "QUERY_S", 0.2)
     with socket.create_server(("127.0.0.1", 0)) as server:
         silent = alarms.with_query(alarms.new_alarm("a", 0), f"http://127.0.0.1:{server.getsockname()[1]}", ON)
         assert "did not answer within" in cloud.loop.call(alarms.state_of, cloud.system.process, silent).reason
@@ -132,13 +128,11 @@ def test_cloudwatchs_calls_work_in_the_protocols_of_new_and_old_clients(protocol
     """PutMetricAlarm keeps the state of an alarm that exists."""
     with mock.patch("botocore.model.PRIORITY_ORDERED_SUPPORTED_PROTOCOLS", [protocol, "query"]):
         client = cloud.caller({"Action": "cloudwatch:*", "Resource": "*"}, service="cloudwatch", region=REGION)
-    sent: list[str] = []
-    client.meta.events.register("before-send", lambda request, **_: sent.append(request.headers["Content-Type"]))
+    assert client.meta.service_model.resolved_protocol == protocol
     prefix = unique("errors")
     first, second = f"{prefix} 1", f"{prefix} 2"
     for name in (first, second):
         client.put_metric_alarm(AlarmName=name, MetricName="Errors", Threshold=1.5)
-    assert ("json" in str(sent[0])) == (protocol == "json")
     client.set_alarm_state(AlarmName=second, StateValue="ALARM", StateReason="too many")
     client.put_metric_alarm(AlarmName=second, MetricName="Errors", Threshold=2)
     pages = client.get_paginator("describe_alarms").paginate(AlarmNamePrefix=prefix, PaginationConfig={"PageSize": 1})

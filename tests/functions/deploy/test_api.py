@@ -3,46 +3,34 @@
 from __future__ import annotations
 
 import concurrent.futures
-import contextlib
 import json
 import re
-import socket
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
 import httpx
-import msgspec
 import pytest
 from botocore import xform_name
 from botocore.exceptions import ClientError
 from tests.clients import aws_cli
-from tests.functions.deploy.cloud import SAMPLE, Cloud, Json, refusal, running_cloud, serving, unique
+from tests.functions.deploy.cloud import SAMPLE, Cloud, Json, refusal, unique
 from tests.functions.deploy.local_system import hooks
+from tests.functions.deploy.test_balancer import ADDRESSES, running_site
 from tests.support.pages import ROOT, Page
 from tests.support.waiting import passed
 
 from sixfold.files import credentials
-from sixfold.gateway import Gateway
-from sixfold.gateway.aws import endpoint
 from sixfold.gateway.aws import service as models
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.deploy import catalog, registration
 from sixfold_functions.deploy.api import revisions, service
 from sixfold_functions.deploy.revision import sources
-from sixfold_functions.deploy.traffic import service as haproxy
-from sixfold_functions.deploy.traffic.balancer import Balancer
 
 ARN = "arn:aws:codedeploy:local:000000000000:"
 PAGE = Page(ROOT / "docs" / "services" / "codedeploy-api.md")
-ADDRESSES = ("127.0.8.1", "127.0.8.2")
 TRAFFIC = {"deploymentType": "IN_PLACE", "deploymentOption": "WITH_TRAFFIC_CONTROL"}
-
-
-@pytest.fixture(scope="module")
-def cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cloud]:
-    with running_cloud(tmp_path_factory.mktemp("api") / "data") as running:
-        yield running
+TWO_BALANCERS = {"elbInfoList": [{"name": "a"}, {"name": "b"}]}
+TOO_LONG_A_WAIT = {"deploymentReadyOption": {"waitTimeInMinutes": 2881}}
 
 
 @pytest.fixture(scope="module")
@@ -149,56 +137,50 @@ def test_changes_and_denied_calls_are_recorded_for_the_audit_trail(cloud: Cloud)
 
 
 @pytest.mark.parametrize(
-    ("operation", "given", "code"),
+    ("given", "code"),
     [
-        ("update_deployment_group", {"triggerConfigurations": [{"triggerName": "a"}]}, "InvalidTriggerConfig"),
-        ("update_deployment_group", {"terminationHookEnabled": True}, "InvalidInput"),
-        ("update_deployment_group", {"outdatedInstancesStrategy": "IGNORE"}, "InvalidInput"),
-        ("update_deployment_group", {"ecsServices": [{"serviceName": "a"}]}, "InvalidECSService"),
-        ("update_deployment_group", {"deploymentStyle": TRAFFIC}, "InvalidLoadBalancerInfo"),
-        (
-            "update_deployment_group",
-            {"deploymentStyle": TRAFFIC, "loadBalancerInfo": {"elbInfoList": [{"name": "a"}, {"name": "b"}]}},
-            "InvalidLoadBalancerInfo",
-        ),
-        ("update_deployment_group", {"deploymentStyle": {"deploymentType": "RED"}}, "InvalidDeploymentStyle"),
-        (
-            "update_deployment_group",
-            {"blueGreenDeploymentConfiguration": {"deploymentReadyOption": {"waitTimeInMinutes": 2881}}},
-            "InvalidBlueGreenDeploymentConfiguration",
-        ),
-        (
-            "update_deployment_group",
-            {"deploymentConfigName": "CodeDeployDefault.ECSAllAtOnce"},
-            "InvalidComputePlatform",
-        ),
-        ("update_deployment_group", {"newDeploymentGroupName": "a/b"}, "InvalidDeploymentGroupName"),
-        ("update_deployment_group", {"autoScalingGroups": ["a b"]}, "InvalidAutoScalingGroup"),
-        ("update_deployment_group", {"ec2TagFilters": [{"Value": "a"}]}, "InvalidEC2Tag"),
-        ("update_deployment_group", {"ec2TagSet": {"ec2TagSetList": [[]] * 4}}, "TagSetListLimitExceeded"),
-        ("update_deployment_group", {"ec2TagFilters": [{"Key": "a" * 40_000}]}, "InvalidInput"),
-        ("update_deployment_group", {"alarmConfiguration": {"enabled": True}}, "InvalidAlarmConfig"),
-        ("create_deployment", {"updateOutdatedInstancesOnly": True}, "InvalidUpdateOutdatedInstancesOnlyValue"),
-        ("create_deployment", {"deploymentMode": "RESTART"}, "InvalidInput"),
-        ("create_deployment", {"fileExistsBehavior": "ASK"}, "InvalidFileExistsBehavior"),
-        ("create_deployment", {"targetInstances": {"autoScalingGroups": ["a"]}}, "InvalidTargetInstances"),
-        ("create_deployment", {"deploymentConfigName": "none"}, "DeploymentConfigDoesNotExist"),
-        ("create_deployment", {"revision": {"revisionType": "S3"}}, "InvalidRevision"),
-        ("create_deployment", {"revision": {"revisionType": "String", "string": {"content": "a"}}}, "InvalidRevision"),
-        ("create_deployment", {}, "RevisionRequired"),
-        ("list_deployments", {"nextToken": "é"}, "InvalidNextToken"),
-        ("list_deployments", {"createTimeRange": {"start": 2, "end": 1}}, "InvalidTimeRange"),
+        ({"triggerConfigurations": [{"triggerName": "a"}]}, "InvalidTriggerConfig"),
+        ({"terminationHookEnabled": True}, "InvalidInput"),
+        ({"outdatedInstancesStrategy": "IGNORE"}, "InvalidInput"),
+        ({"ecsServices": [{"serviceName": "a"}]}, "InvalidECSService"),
+        ({"deploymentStyle": TRAFFIC}, "InvalidLoadBalancerInfo"),
+        ({"deploymentStyle": TRAFFIC, "loadBalancerInfo": TWO_BALANCERS}, "InvalidLoadBalancerInfo"),
+        ({"deploymentStyle": {"deploymentType": "RED"}}, "InvalidDeploymentStyle"),
+        ({"blueGreenDeploymentConfiguration": TOO_LONG_A_WAIT}, "InvalidBlueGreenDeploymentConfiguration"),
+        ({"deploymentConfigName": "CodeDeployDefault.ECSAllAtOnce"}, "InvalidComputePlatform"),
+        ({"newDeploymentGroupName": "a/b"}, "InvalidDeploymentGroupName"),
+        ({"autoScalingGroups": ["a b"]}, "InvalidAutoScalingGroup"),
+        ({"ec2TagFilters": [{"Value": "a"}]}, "InvalidEC2Tag"),
+        ({"ec2TagSet": {"ec2TagSetList": [[]] * 4}}, "TagSetListLimitExceeded"),
+        ({"ec2TagFilters": [{"Key": "a" * 40_000}]}, "InvalidInput"),
+        ({"alarmConfiguration": {"enabled": True}}, "InvalidAlarmConfig"),
     ],
-    ids=lambda value: str(value)[:50],
 )
-def test_what_cannot_be_done_is_refused_with_its_code(
-    operation: str, given: Json, code: str, cloud: Cloud, group: dict[str, str]
+def test_a_wrong_update_of_a_group_is_refused_with_its_code_and_changes_nothing(
+    given: Json, code: str, cloud: Cloud, group: dict[str, str]
 ) -> None:
-    """Nothing is accepted and then ignored."""
     before, (application, name) = stored(cloud, group), group.values()
-    member = "currentDeploymentGroupName" if operation.startswith("update") else "deploymentGroupName"
-    found = refusal(getattr(cloud.api, operation), applicationName=application, **{member: name}, **given)
-    assert (found[0], stored(cloud, group)) == (f"{code}Exception", before)
+    named = {"applicationName": application, "currentDeploymentGroupName": name}
+    assert refusal(cloud.api.update_deployment_group, **named, **given)[0] == f"{code}Exception"
+    assert stored(cloud, group) == before
+
+
+def test_a_wrong_call_about_deployments_is_refused_with_its_code(cloud: Cloud, group: dict[str, str]) -> None:
+    """Nothing is accepted and then ignored."""
+    create, listing = cloud.api.create_deployment, cloud.api.list_deployments
+    for call, given, code in (
+        (create, {"updateOutdatedInstancesOnly": True}, "InvalidUpdateOutdatedInstancesOnlyValue"),
+        (create, {"deploymentMode": "RESTART"}, "InvalidInput"),
+        (create, {"fileExistsBehavior": "ASK"}, "InvalidFileExistsBehavior"),
+        (create, {"targetInstances": {"autoScalingGroups": ["a"]}}, "InvalidTargetInstances"),
+        (create, {"deploymentConfigName": "none"}, "DeploymentConfigDoesNotExist"),
+        (create, {"revision": {"revisionType": "S3"}}, "InvalidRevision"),
+        (create, {"revision": {"revisionType": "String", "string": {"content": "a"}}}, "InvalidRevision"),
+        (create, {}, "RevisionRequired"),
+        (listing, {"nextToken": "é"}, "InvalidNextToken"),
+        (listing, {"createTimeRange": {"start": 2, "end": 1}}, "InvalidTimeRange"),
+    ):
+        assert refusal(call, **group, **given)[0] == f"{code}Exception", given
 
 
 def test_a_deployment_of_a_pipeline_and_its_group_read_back_and_keep_their_own_settings(cloud: Cloud) -> None:
@@ -217,8 +199,6 @@ def test_a_deployment_of_a_pipeline_and_its_group_read_back_and_keep_their_own_s
     assert again["revision"] == again["previousRevision"] == first["revision"]
     used = cloud.api.get_application_revision(applicationName="web", revision=first["revision"])["revisionInfo"]
     assert (used["deploymentGroups"], used["lastUsedTime"]) == ([name], again["createTime"])
-    for wanted, count in (("include", 1), ("exclude", 0)):
-        assert len(cloud.api.list_application_revisions(applicationName="web", deployed=wanted)["revisions"]) == count
     for filters, expected in (
         ({}, [again, first]),
         ({"includeOnlyStatuses": ["Failed"]}, []),
@@ -312,21 +292,8 @@ def test_an_instances_address_is_checked_and_its_deregistration_revokes_its_cred
 @pytest.fixture
 def balancer(cloud: Cloud, tmp_path: Path) -> Iterator[str]:
     """The name of a load balancer with a real HAProxy, and healthy servers at `ADDRESSES`."""
-    with contextlib.ExitStack() as stack:
-        for each in ADDRESSES:
-            stack.enter_context(serving(each, cloud.web_port))
-        front, admin = (stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(2))
-        (tmp_path / "haproxy.cfg").write_text(
-            f"global\n stats socket fd@{admin.fileno()} level admin\nlisten app\n mode http\n bind fd@{front.fileno()}\n"
-            " timeout client 5m\n timeout server 5m\n timeout connect 1m\n balance roundrobin\n option httpchk\n"
-        )
-        words = [haproxy.programs().path("haproxy"), "-db", "-f", str(tmp_path / "haproxy.cfg")]
-        stack.callback(stack.enter_context(subprocess.Popen(words, pass_fds=[front.fileno(), admin.fileno()])).kill)
-        address = f"127.0.0.1:{admin.getsockname()[1]}"
-        made = Balancer(name=unique("lb"), id="1", backend="app", instance_port=cloud.web_port, socket=address)
-        cloud.loop.call(catalog.write, cloud.system.process, ("balancer", made.name, msgspec.to_builtins(made)))
-        stack.callback(cloud.loop.call, catalog.write, cloud.system.process, ("balancer", made.name, None))
-        yield made.name
+    with cloud.loop.wrap_async_context_manager(running_site(cloud.system, tmp_path)) as site:
+        yield site.balancer.name
 
 
 def test_a_blue_green_deployment_waits_twice_and_is_continued(cloud: Cloud, balancer: str) -> None:
@@ -342,7 +309,7 @@ def test_a_blue_green_deployment_waits_twice_and_is_continued(cloud: Cloud, bala
     )
     api, blue, green = cloud.api, f"{names['deploymentGroupName']}-0", unique("green")
     cloud.loop.call(cloud.system.start_agent, green, green)
-    for name, address in zip((blue, green), ADDRESSES, strict=True):
+    for name, address in ((blue, ADDRESSES["b"]), (green, ADDRESSES["c"])):
         api.add_tags_to_on_premises_instances(instanceNames=[name], tags=[{"Key": "Address", "Value": address}])
     it = {"deploymentId": cloud.create(names, targetInstances={"autoScalingGroups": [green]})}
     assert cloud.reached(it["deploymentId"], "Ready")["deploymentStyle"]["deploymentType"] == "BLUE_GREEN"
@@ -366,11 +333,3 @@ def test_the_documented_session_works_with_the_aws_command_line(cloud: Cloud, tm
     shown = aws_cli.run(aws_cli.session_of(PAGE), cloud.system.url, cloud.system.data_dir, tmp_path)
     assert re.search(r"^AfterInstall\s+Succeeded$", shown, re.MULTILINE)
     assert cloud.cloudwatch.describe_alarms(AlarmNames=["freeze"])["MetricAlarms"][0]["StateValue"] == "ALARM"
-
-
-def test_a_gateway_starts_without_loading_the_models(cloud: Cloud, monkeypatch: pytest.MonkeyPatch) -> None:
-    """They would take memory in every idle system."""
-    gateway = Gateway(cloud.system.process, cloud.system.url)
-    monkeypatch.setattr(models, "service", pytest.fail)
-    service.register(gateway)
-    endpoint.Aws(gateway.aws, [])

@@ -2,22 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 from tests.clients import cases
-from tests.functions.deploy.cloud import Cloud, Json, running_cloud, unique
+from tests.functions.deploy.cloud import Cloud, Json, unique
 from tests.functions.deploy.local_system import hooks
 
 from sixfold_functions.deploy import model
-
-
-@pytest.fixture(scope="module")
-def cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cloud]:
-    with running_cloud(tmp_path_factory.mktemp("cases") / "data") as running:
-        yield running
 
 
 def revision(text: str, *more: str, **scripts: str) -> dict[str, str]:
@@ -126,7 +119,6 @@ def test_minimum_healthy_hosts_bounds_how_many_hosts_are_in_progress(cloud: Clou
     cloud.api.create_deployment_config(deploymentConfigName=one, minimumHealthyHosts={"type": "HOST_COUNT", "value": 1})
     for config, at_once in ((one, 1), ("CodeDeployDefault.AllAtOnce", 2)):
         files = hooks(AfterInstall=f'until [ -e "$INSTANCE_ROOT/{config}" ]; do sleep 0.05; done')
-        files["appspec.yml"] = files["appspec.yml"].replace("timeout: 60", "timeout: 600")
         created = cloud.create(group, files, deploymentConfigName=config)
         overview = cloud.reached(created, "InProgress")["deploymentOverview"]
         assert (overview["InProgress"], sum(overview.values())) == (at_once, 2)
@@ -135,11 +127,8 @@ def test_minimum_healthy_hosts_bounds_how_many_hosts_are_in_progress(cloud: Clou
             root.mkdir(exist_ok=True)
             (root / config).touch()
         done = cloud.reached(created, "Succeeded")
-        assert ("startTime" in done, "completeTime" in done, done["deploymentOverview"]["Succeeded"]) == (
-            False,
-            True,
-            2,
-        )
+        assert ("startTime" in done, "completeTime" in done) == (False, True)
+        assert done["deploymentOverview"]["Succeeded"] == 2
 
 
 def test_an_alarm_that_is_on_stops_a_new_deployment_before_any_hook_runs(cloud: Cloud) -> None:

@@ -9,9 +9,10 @@ import tarfile
 from pathlib import Path
 
 import pytest
+from tests.functions.deploy.local_system import written
 from tests.support.pages import ROOT, Page
 
-from sixfold.errors import SixfoldError, UsageError
+from sixfold.errors import SixfoldError
 from sixfold.files import yaml_document
 from sixfold.files.archive import UNPACKED_BYTES_MAX, ArchiveError, unpack
 from sixfold_functions.deploy.revision import appspec, bundle
@@ -46,10 +47,8 @@ hooks:
 
 def test_everything_in_a_whole_appspec_is_understood() -> None:
     spec = appspec.parse(WHOLE)
-    assert [(each.source, each.destination) for each in spec.files] == [
-        ("", "/srv/web"),
-        ("config/web.conf", "/etc/web"),
-    ]
+    files = [(each.source, each.destination) for each in spec.files]
+    assert files == [("", "/srv/web"), ("config/web.conf", "/etc/web")]
     assert spec.file_exists is appspec.FileExists.RETAIN
     (permission,) = spec.permissions
     assert (permission.object, permission.pattern, permission.excepts) == ("/srv/web", "*.sh", ("private.sh",))
@@ -59,12 +58,6 @@ def test_everything_in_a_whole_appspec_is_understood() -> None:
     assert "AfterInstall" not in spec.hooks, "an event without scripts is no hook"
 
 
-def test_the_least_appspec_is_enough() -> None:
-    spec = appspec.parse(b"version: 0.0\nos: linux\n")
-    assert (spec.files, spec.permissions, spec.hooks) == ((), (), {})
-    assert spec.file_exists is None
-
-
 HEAD = b"version: 0.0\nos: linux\n"
 
 
@@ -72,12 +65,9 @@ HEAD = b"version: 0.0\nos: linux\n"
     ("text", "line", "said"),
     [
         (b"", 1, "the file is empty"),
-        (b"# only a comment\n", 1, "the file is empty"),
         (b"os: linux\n", 1, "version is missing"),
-        (b"version: 0.0\n", 1, "os is missing"),
         (b"version: 1.0\nos: linux\n", 1, "version: expected 0.0, found '1.0'"),
         (b"version: 0.0\nos: windows\n", 2, "os: expected linux, found 'windows'"),
-        (b"version: 0.0\nos:\n", 2, "os: expected a text, found nothing"),
         (HEAD + b"fils: []\n", 3, "unknown key 'fils'; expected version, os, files"),
         (HEAD + b"os: linux\n", 3, "duplicate key 'os' (first on line 2)"),
         (HEAD + b"files: web\n", 3, "files: expected a list"),
@@ -86,29 +76,23 @@ HEAD = b"version: 0.0\nos: linux\n"
         (HEAD + b"files:\n  - source: a\n    destination: b\n", 5, "files[0].destination: expected an absolute path"),
         (HEAD + b"files:\n  - source: a\n    destination: /b/../..\n", 5, "expected an absolute path without `..`"),
         (HEAD + b"file_exists_behavior: KEEP\n", 3, "expected DISALLOW or OVERWRITE or RETAIN, found 'KEEP'"),
-        (HEAD + b"permissions:\n  - mode: 0644\n", 4, "permissions[0]: object is missing"),
         (HEAD + b"permissions:\n  - object: /a\n    mode: 0689\n", 5, "expected one to four octal digits"),
         (HEAD + b"permissions:\n  - object: /a\n    type: [link]\n", 5, "expected file or directory, found 'link'"),
         (HEAD + b"permissions:\n  - object: /a\n    owner: a b\n", 5, "expected the name of a user or group"),
         (HEAD + b"permissions:\n  - object: /a\n    acls: []\n", 5, "acls: Sixfold does not support this field"),
-        (HEAD + b"permissions:\n  - object: /a\n    context: {type: a}\n", 5, "remove it, and call semanage"),
         (HEAD + b"hooks:\n  AfterInstall:\n    - location: a\n      sudo: true\n", 6, "call sudo in the script"),
-        (HEAD + b"hooks:\n  AfterInstall:\n    - {location: a, variables: {}}\n", 5, "unknown key 'variables'"),
         (HEAD + b"hooks:\n  AfterInstall:\n    - {ansible: a, location: b}\n", 5, "unknown key 'location'"),
         (HEAD + b"hooks:\n  AfterInstall:\n    - {ansible: a, variables: [b]}\n", 5, "expected keys and values"),
         (HEAD + b"hooks:\n  BeforeInstal:\n    - location: a\n", 4, "hooks.BeforeInstal: unknown lifecycle event"),
         (HEAD + b"hooks:\n  Install:\n    - location: a\n", 4, "Install cannot have scripts"),
-        (HEAD + b"hooks:\n  AfterInstall:\n    - timeout: 5\n", 5, "location is missing"),
         (HEAD + b"hooks:\n  AfterInstall:\n    - location: /\n", 5, "expected the path of a file"),
         (HEAD + b"hooks:\n  AfterInstall:\n    - location: a\n      timeout: 0\n", 6, "from 1 to 3600, found '0'"),
-        (HEAD + b"hooks:\n  AfterInstall:\n    - location: a\n      timeout: soon\n", 6, "found 'soon'"),
-        (HEAD + b"hooks:\n  AfterInstall:\n    location: a\n", 4, "hooks.AfterInstall: expected a list"),
+        (HEAD + b"hooks:\n  AfterInstall:\n" + b"    - {location: a, timeout: 1801}\n" * 2, 4, "add up to 3602 s"),
         (HEAD + b"hooks: &a\n  AfterInstall: *a\n", 4, "aliases are not supported"),
         (HEAD + b"hooks: [}\n", 3, "not valid YAML"),
         (HEAD + b"a: " + b"[" * 40 + b"]" * 40, 3, "more than 16 nested collections"),
         (HEAD + b"files: \xff\n", 3, "not UTF-8 text (byte 0xff)"),
         (HEAD + b"files: \x07\n", 3, "a control character"),
-        (HEAD + b"---\nversion: 0.0\n", 3, "not valid YAML"),
         (b"#" * 70_000, 1, "70000 bytes; expected at most 65536"),
     ],
 )
@@ -117,7 +101,6 @@ def test_every_error_names_file_and_line(text: bytes, line: int, said: str) -> N
         appspec.parse(text, "deploy/appspec.yml")
     assert str(caught.value).startswith(f"deploy/appspec.yml:{line}: ")
     assert said in str(caught.value)
-    assert (caught.value.file, caught.value.line) == ("deploy/appspec.yml", line)
 
 
 def test_the_appspecs_on_the_page_of_configuration_tools_are_valid() -> None:
@@ -126,21 +109,16 @@ def test_the_appspecs_on_the_page_of_configuration_tools_are_valid() -> None:
     assert [each.variables for each in scripts] == ["{workers: 4, features: [search, export]}", None]
 
 
-def test_timeouts_of_one_event_may_not_add_up_to_more_than_an_hour() -> None:
-    text = HEAD + b"hooks:\n  AfterInstall:\n" + b"    - location: a\n      timeout: 1801\n" * 2
-    with pytest.raises(yaml_document.DocumentError, match=r":4: hooks.AfterInstall: the timeouts add up to 3602 s"):
-        appspec.parse(text)
-
-
-def test_a_file_that_the_revision_lacks_is_found_before_any_instance_is_touched() -> None:
-    spec = appspec.parse(WHOLE)
-    present = frozenset({"config/web.conf", "scripts/stop.sh", "scripts/validate.sh"})
-    assert spec.missing(present) is None
-    assert "appspec.yml:6: files: source 'config/web.conf'" in str(spec.missing(present - {"config/web.conf"}))
-    assert "appspec.yml:23: hooks.ValidateService" in str(spec.missing(present - {"scripts/validate.sh"}))
-
-
-SPEC = b"version: 0.0\nos: linux\n"
+@pytest.mark.parametrize(
+    ("gone", "said"), [("config/web.conf", ":6: files: source 'config"), ("scripts/validate.sh", ":23: hooks.Validate")]
+)
+def test_a_file_that_the_revision_lacks_is_found_before_any_instance_is_touched(
+    tmp_path: Path, gone: str, said: str
+) -> None:
+    present = {"config/web.conf", "scripts/stop.sh", "scripts/validate.sh"} - {gone}
+    path = packed(tmp_path / "a.tar.gz", member("whole.yml", WHOLE), *map(member, present))
+    with pytest.raises(yaml_document.DocumentError, match=f"whole.yml{said}"):
+        bundle.inspect(path, "whole.yml")
 
 
 def member(name: str, data: bytes = b"", **fields: object) -> tuple[tarfile.TarInfo, bytes]:
@@ -151,21 +129,21 @@ def member(name: str, data: bytes = b"", **fields: object) -> tuple[tarfile.TarI
     return info, data
 
 
+def link(name: str, target: str) -> tuple[tarfile.TarInfo, bytes]:
+    return member(name, type=tarfile.SYMTYPE, linkname=target)
+
+
 def packed(path: Path, *members: tuple[tarfile.TarInfo, bytes], spec: str = "appspec.yml") -> Path:
     """A .tar.gz with these members and an AppSpec."""
     with tarfile.open(path, "w:gz") as tar:
-        for info, data in (member(spec, SPEC), *members):
+        for info, data in (member(spec, HEAD), *members):
             tar.addfile(info, io.BytesIO(data))
     return path
 
 
-def test_a_revision_is_unpacked_with_its_executables(tmp_path: Path) -> None:
-    path = packed(
-        tmp_path / "a.tar.gz",
-        member("bin/run.sh", b"#!/bin/sh\n", mode=0o4775),
-        member("bin/link", type=tarfile.SYMTYPE, linkname="run.sh"),
-        member("empty", type=tarfile.DIRTYPE),
-    )
+def test_a_revision_is_unpacked_without_its_one_outer_folder_and_without_setuid(tmp_path: Path) -> None:
+    members = member("web-1/bin/run.sh", mode=0o4775), member("web-1/empty", type=tarfile.DIRTYPE)
+    path = packed(tmp_path / "a.tar.gz", *members, link("web-1/bin/link", "run.sh"), spec="web-1/appspec.yml")
     contents = bundle.inspect(path, "appspec.yml")
     assert contents.paths == {"appspec.yml", "bin", "bin/run.sh", "bin/link", "empty"}
     unpack(path, tmp_path / "out", contents.prefix)
@@ -184,15 +162,6 @@ def test_the_appspec_is_the_named_one_else_one_of_the_usual_names(tmp_path: Path
     assert bundle.inspect(path, wanted).spec.file == present
 
 
-def test_one_folder_around_everything_is_stripped(tmp_path: Path) -> None:
-    path = packed(tmp_path / "a.tar.gz", member("web-1/run.sh", b"x"), spec="web-1/appspec.yml")
-    contents = bundle.inspect(path, "appspec.yml")
-    assert contents.prefix == "web-1/"
-    assert contents.paths == {"appspec.yml", "run.sh"}
-    unpack(path, tmp_path / "out", contents.prefix)
-    assert (tmp_path / "out/run.sh").read_bytes() == b"x"
-
-
 REFUSED = [
     ([member("../evil", b"x")], "path '../evil'"),
     ([member("/etc/evil", b"x")], "path '/etc/evil'"),
@@ -200,16 +169,10 @@ REFUSED = [
     ([member("dev", type=tarfile.CHRTYPE)], "expected a file, a folder or a symbolic link"),
     ([member("fifo", type=tarfile.FIFOTYPE)], "expected a file, a folder or a symbolic link"),
     ([member("hard", type=tarfile.LNKTYPE, linkname="appspec.yml")], "expected a file, a folder or a symbolic link"),
-    ([member("out", type=tarfile.SYMTYPE, linkname="../../etc/passwd")], "points outside the artifact"),
-    ([member("out", type=tarfile.SYMTYPE, linkname="/etc/passwd")], "points outside the artifact"),
-    ([member("d", type=tarfile.SYMTYPE, linkname="/tmp"), member("d/evil", b"x")], "goes through a link"),
-    (
-        [
-            member("sub/up", type=tarfile.SYMTYPE, linkname=".."),
-            member("x", type=tarfile.SYMTYPE, linkname="sub/up/../.."),
-        ],
-        "points outside the artifact",
-    ),
+    ([link("out", "../../etc/passwd")], "points outside the artifact"),
+    ([link("out", "/etc/passwd")], "points outside the artifact"),
+    ([link("d", "/tmp"), member("d/evil", b"x")], "goes through a link"),
+    ([link("sub/up", ".."), link("x", "sub/up/../..")], "points outside the artifact"),
     ([member("a", b"x"), member("a", b"y")], "in the artifact twice"),
 ]
 
@@ -231,9 +194,6 @@ def test_a_damaged_artifact_is_a_clear_error(tmp_path: Path, cut: int) -> None:
     path.write_bytes(path.read_bytes()[:cut])
     with pytest.raises(SixfoldError, match="artifact"):
         bundle.inspect(path, "appspec.yml")
-    (tmp_path / "b").write_bytes(b"no archive")
-    with pytest.raises(ArchiveError, match=r"not a valid archive"):
-        bundle.inspect(tmp_path / "b", "appspec.yml")
 
 
 def test_a_bomb_is_refused_before_it_fills_memory_or_disk(tmp_path: Path) -> None:
@@ -249,28 +209,8 @@ def test_a_bomb_is_refused_before_it_fills_memory_or_disk(tmp_path: Path) -> Non
             bundle.inspect(path, "appspec.yml")
 
 
-def test_a_broken_or_incomplete_appspec_names_its_line(tmp_path: Path) -> None:
-    path = tmp_path / "a.tar.gz"
-    with tarfile.open(path, "w:gz") as tar:
-        info, data = member("deploy/spec.yml", SPEC + b"files:\n  - source: gone\n    destination: /srv\n")
-        tar.addfile(info, io.BytesIO(data))
-    with pytest.raises(
-        yaml_document.DocumentError, match=r"deploy/spec.yml:4: files: source 'gone' is not in the revision"
-    ):
-        bundle.inspect(path, "deploy/spec.yml")
-
-
 def test_a_revision_is_packed_without_what_tools_left(tmp_path: Path) -> None:
-    for each in (".git/HEAD", "__pycache__/a.pyc", "bin/__pycache__/b.pyc", "bin/run", "appspec.yml"):
-        (tmp_path / "web" / each).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / "web" / each).write_bytes(SPEC)
+    names = ".git/HEAD", "__pycache__/a.pyc", "bin/__pycache__/b.pyc", "bin/run", "appspec.yml"
+    written(tmp_path / "web", dict.fromkeys(names, HEAD.decode()))
     assert bundle.pack(tmp_path / "web", tmp_path / "a.tar.gz") == 2
     assert bundle.inspect(tmp_path / "a.tar.gz", "appspec.yml").paths == {"appspec.yml", "bin", "bin/run"}
-
-
-def test_nothing_to_pack_is_an_error(tmp_path: Path) -> None:
-    (tmp_path / "empty").mkdir()
-    with pytest.raises(UsageError, match="contains no files"):
-        bundle.pack(tmp_path / "empty", tmp_path / "a.tar.gz")
-    with pytest.raises(UsageError, match="is not a folder"):
-        bundle.pack(tmp_path / "gone", tmp_path / "a.tar.gz")

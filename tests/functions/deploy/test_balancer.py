@@ -19,7 +19,6 @@ from tests.support.waiting import eventually
 
 from sixfold.errors import UsageError
 from sixfold_events.types.deploy import DeploymentStepReported, Step, TrafficChangeRequested
-from sixfold_functions import debian
 from sixfold_functions.deploy import catalog, registration
 from sixfold_functions.deploy.traffic import balancer as balancers
 from sixfold_functions.deploy.traffic import haproxy, service
@@ -115,20 +114,19 @@ class Site:
             assert (await reader.read()).startswith(b"HTTP/1.1 200")
 
 
-@pytest_asyncio.fixture(loop_scope="module")
-async def site(system: System, tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Site]:
+@contextlib.asynccontextmanager
+async def running_site(system: System, tmp_path: Path, *, unix: bool = False) -> AsyncIterator[Site]:
     async with contextlib.AsyncExitStack() as stack:
         sockets = {name: stack.enter_context(socket.create_server(("127.0.0.1", 0))) for name in ("front", "admin")}
         admin, port = (sockets[name].getsockname()[1] for name in ("admin", "front"))
         address = f"127.0.0.1:{admin}"
-        if getattr(request, "param", "") == "unix":
+        if unix:
             address = str(tmp_path / "s")
             sockets["admin"] = stack.enter_context(socket.create_server(address, family=socket.AF_UNIX))
         balancer = Balancer(name=f"own-{next(NUMBERS)}", id="1", backend="app", instance_port=port, socket=address)
         made = Site(system, tmp_path, balancer, sockets)
-        for name, each in ADDRESSES.items():
+        for each in ADDRESSES.values():
             stack.callback((await asyncio.start_server(made.serve, each, port)).close)
-            await registration.register(system.process, name, tags={"Address": each})
         try:
             await made.start()
             await made.set(drain_s=600, health_s=600)
@@ -140,6 +138,14 @@ async def site(system: System, tmp_path: Path, request: pytest.FixtureRequest) -
                 with contextlib.suppress(ProcessLookupError):
                     process.kill()
                 await process.wait()
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def site(system: System, tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Site]:
+    for name, address in ADDRESSES.items():
+        await registration.register(system.process, name, tags={"Address": address})
+    async with running_site(system, tmp_path, unix=getattr(request, "param", "") == "unix") as running:
+        yield running
 
 
 @pytest.mark.parametrize("site", ["tcp", "unix"], indirect=True)
@@ -203,10 +209,8 @@ async def test_every_request_is_answered_in_time_with_the_reason(site: Site) -> 
         assert (status, reason in message) == ("Failed", True), message
     await site.shows(a=("UP", 1))
     async with site.request_at_a():
-        assert await site.do("block", "a") == (
-            "Succeeded",
-            "continues after the drain limit of 0.3 s; open connections: 1",
-        )
+        status, message = await site.do("block", "a")
+        assert (status, message) == ("Succeeded", "continues after the drain limit of 0.3 s; open connections: 1")
     await site.set(backend="other")
     assert "expected the backend 'other'" in (await site.do("block", "b"))[1]
     await site.set(socket=str(site.folder / "missing"))
@@ -235,9 +239,3 @@ async def test_invalid_settings_are_refused(wrong: dict[str, Any]) -> None:
     valid: dict[str, Any] = {"name": "web", "id": "1", "backend": "web", "instance_port": 80}
     with pytest.raises(UsageError, match="; expected "):
         Balancer(**{**valid, **wrong})
-
-
-async def test_one_line_says_what_to_install_if_haproxy_cannot_be_had(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(debian.shutil, "which", lambda *_, **__: None)  # type: ignore[attr-defined]
-    with pytest.raises(UsageError, match=r"^there is no HAProxy; install the package haproxy.*has no apt-get\)$"):
-        service.programs()

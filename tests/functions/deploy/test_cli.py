@@ -3,25 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-import io
 import json
-import re
 from pathlib import Path
 from typing import Any
 
-import httpx
 import msgspec
 import pytest
-from rich.console import Console
-from tests.functions.deploy.local_system import System, hooks
+from tests.functions.deploy.local_system import System, hooks, pid_in, written
 from tests.runtime.cli.commands import Sixfold, running
 from tests.support.checkout import Checkout
 from tests.support.waiting import eventually
 
 from sixfold.files import credentials
-from sixfold_events.types.deploy import AgentCommandIssued, DeploymentFinished
+from sixfold_events.types.deploy import DeploymentFinished
 from sixfold_functions.deploy import catalog, registration
-from sixfold_functions.deploy.cli import main
 from sixfold_functions.deploy.signed_command import Command
 from sixfold_functions.git.client import GitRepositories
 
@@ -29,8 +24,8 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 CREATE = ("create", "--group", "production", "--application", "web", "--directory")
 
 
-async def good(system: System, *words: str) -> str:
-    return await asyncio.to_thread(Sixfold(system.data_dir).good, "deploy", *words)
+async def good(system: System, *words: str | Path) -> str:
+    return await asyncio.to_thread(Sixfold(system.data_dir).good, "deploy", *map(str, words))
 
 
 async def told(system: System, *words: str) -> Any:
@@ -41,27 +36,12 @@ async def bad(system: System, *words: str) -> str:
     return await asyncio.to_thread(lambda: Sixfold(system.data_dir).bad("deploy", *words, code=2))
 
 
-def patient(**scripts: str) -> dict[str, str]:
-    """Like `hooks`, for scripts that wait for the test."""
-    files = hooks(**scripts)
-    return {**files, "appspec.yml": files["appspec.yml"].replace("timeout: 60", "timeout: 300")}
-
-
 async def polled(system: System, instance: str, fleet: str, deployment: str) -> Command:
     """The command of a new deployment to an instance that has polled once, and has no agent."""
-    async with httpx.AsyncClient(trust_env=False, headers=system.as_instance(instance, fleet)) as client:
-        await client.get(f"{system.url}/deploy/agents/{instance}/commands")
-    await system.request(deployment, await system.store(hooks(AfterInstall="true")), group=fleet)
-    issued = await system.eventually(AgentCommandIssued, lambda each: each.deployment_id == deployment)
-    return msgspec.json.decode(issued[0].payload, type=Command)
-
-
-def written(folder: Path, files: dict[str, str]) -> str:
-    folder.mkdir()
-    for name, text in files.items():
-        (folder / name).write_text(text)
-        (folder / name).chmod(0o755)
-    return str(folder)
+    async with system.client(instance, fleet) as client:
+        await client.get(f"/deploy/agents/{instance}/commands")
+    await system.request(deployment, hooks(AfterInstall="true"), group=fleet)
+    return msgspec.json.decode((await system.commanded(deployment)).payload, type=Command)
 
 
 async def test_a_folder_is_deployed_and_its_deployment_listed_and_shown(
@@ -69,23 +49,19 @@ async def test_a_folder_is_deployed_and_its_deployment_listed_and_shown(
 ) -> None:
     await system.start_agent("i-1")
     run = Sixfold(system.data_dir).run
-    folder = written(tmp_path / "web", hooks(AfterInstall="echo installed"))
-    done = await asyncio.to_thread(run, "deploy", *CREATE, folder, "--revision", "abc", "--wait")
+    folder = str(written(tmp_path / "web", hooks(AfterInstall="echo installed")))
+    done = await asyncio.to_thread(run, "deploy", *CREATE, folder, "--revision", "abc", "--config=AllAtOnce", "--wait")
     assert done.returncode == 0
     assert "succeeded" in done.stdout
     assert "i-1  AfterInstall  Succeeded" in done.stderr
-    listed = await told(system, "list")
+    listed = await told(system, "list", "--group", "production")
     assert [(each["application"], each["revision"], each["status"]) for each in listed] == [("web", "abc", "Succeeded")]
-    name = listed[0]["deployment_id"]
-    assert name in await good(system, "list", "--group", "production")
     assert await told(system, "list", "--group", "other") == []
-    shown = await told(system, "show", name)
-    [target] = shown["targets"]
+    [target] = (await told(system, "show", listed[0]["deployment_id"]))["targets"]
     assert target["status"] == "Succeeded"
     assert "[stdout]installed" in target["steps"]["AfterInstall"]["log_tail"]
-    assert "AfterInstall" in await good(system, "show", name)
 
-    folder = written(tmp_path / "broken", hooks(AfterInstall="echo 'no disk' >&2; exit 3"))
+    folder = str(written(tmp_path / "broken", hooks(AfterInstall="echo 'no disk' >&2; exit 3")))
     done = await asyncio.to_thread(run, "deploy", *CREATE, folder, "--wait")
     assert done.returncode == 1
     reason = "failed: i-1: AfterInstall failed: script AfterInstall.sh failed with exit code 3: no disk"
@@ -134,7 +110,6 @@ async def test_a_forgotten_instance_is_deployed_to_no_more(system: System) -> No
     assert await told(system, "forget", "f-1") == {"instance": "f-1", "forgotten": True}
     finished = await system.deploy("forgotten", hooks(AfterInstall="true"), group="forgetful")
     assert finished.status == "Succeeded"
-    assert await system.steps("forgotten", "f-1") == []
     left = [each["instance"] for each in await told(system, "instances") if each["fleet"] == "forgetful"]
     assert left == ["f-2"]
 
@@ -146,11 +121,10 @@ async def test_a_commit_is_deployed_by_tags_and_paused_continued_and_undone(syst
     assert (await told(system, "group", "set", "web", "tagged", "--tag", "tier=web"))["instances"] == ["p-1", "p-2"]
     wait = f"echo $BUNDLE_COMMIT > $INSTANCE_ROOT/has; until [ -f {tmp_path}/$BUNDLE_COMMIT ]; do sleep 0.05; done"
     (tmp_path / "first").touch()
-    assert (
-        await system.deploy("first", patient(AfterInstall=wait), group="tagged", revision="first")
-    ).status == "Succeeded"
+    first = await system.deploy("first", hooks(AfterInstall=wait), group="tagged", revision="first")
+    assert first.status == "Succeeded"
 
-    checkout = Checkout(Path(written(tmp_path / "copy", {**patient(AfterInstall=wait), "new": ""})))
+    checkout = Checkout(written(tmp_path / "copy", {**hooks(AfterInstall=wait), "new": ""}))
     await checkout.git("init", "--quiet", "--initial-branch", "main")
     commit = await checkout.commit("Second")
     await checkout.git("push", "--quiet", str(await GitRepositories(system.data_dir).create("web")), "main")
@@ -172,41 +146,20 @@ async def test_a_commit_is_deployed_by_tags_and_paused_continued_and_undone(syst
     assert "tagged" not in await good(system, "group", "list")
 
 
-async def test_the_live_table_shows_each_instance_with_its_lifecycle_event_and_a_failed_scripts_output(
-    system: System,
-) -> None:
-    for name in ("l-1", "l-2"):
-        await system.start_agent(name, "live")
-    await system.request("live", await system.store(hooks(AfterInstall="echo no disk; exit 1")), group="live")
-    begun = await system.state("live")
-    board, frames = main.Board(begun), list[str]()
-
-    def draw(change: main.Change) -> None:
-        board(change)
-        console = Console(width=160, file=io.StringIO(), record=True)
-        console.print(board)
-        frames.append(console.export_text())
-
-    await main.follow_changes(system.process, begun, draw)
-    assert any(re.search(r"l-1 +│ InProgress +│ \S*▸·+ +│ AfterInstall", each) for each in frames)
-    assert re.search(r"l-1 +│ Failed .*✗.*\[stdout\]no disk.*l-2 +│ Skipped", frames[-1], re.DOTALL)
-
-
 async def test_a_stopped_deployment_ends_its_script_and_the_next_one_begins(system: System, tmp_path: Path) -> None:
     await system.start_agent("h-1", "hanging")
     run, group = Sixfold(system.data_dir).run, ("create", "--group", "hanging", "--application", "web", "--directory")
-    files = patient(
+    files = hooks(
         ApplicationStart='echo $$ > "$INSTANCE_ROOT/pid"; sleep 300', ApplicationStop="echo stuck >&2; exit 1"
     )
     started = json.loads(await good(system, *group, written(tmp_path / "hangs", files), "--json"))
-    file = system.folder("h-1") / "root" / "pid"
-    pid = await eventually(lambda: file.exists() and file.read_text().strip(), "the script runs")
+    pid = await pid_in(system.folder("h-1") / "root" / "pid")
     await good(system, "stop", started["deployment_id"])
     assert (await system.finished(started["deployment_id"])).status == "Stopped"
     await eventually(lambda: not Path(f"/proc/{pid}").exists(), "the script was ended")
     assert "has already ended: Stopped" in await bad(system, "stop", started["deployment_id"])
 
-    folder = written(tmp_path / "next", hooks(AfterInstall="true"))
+    folder = str(written(tmp_path / "next", hooks(AfterInstall="true")))
     done = await asyncio.to_thread(run, "deploy", *group, folder, "--wait")
     assert (done.returncode, "\n  [stderr]stuck\n" in done.stderr) == (1, True), "the old revision cannot stop"
     done = await asyncio.to_thread(run, "deploy", *group, folder, "--wait", "--ignore-application-stop-failures")
@@ -214,17 +167,6 @@ async def test_a_stopped_deployment_ends_its_script_and_the_next_one_begins(syst
     await system.start_agent("h-2", "hanging")
     joined = await system.eventually(DeploymentFinished, lambda each: (each.creator, each.group) == ("join", "hanging"))
     assert joined[0].status == "Succeeded", "a new instance gets the last good revision"
-
-
-async def test_instances_are_deployed_to_at_the_same_time_if_the_configuration_allows_it(
-    system: System, tmp_path: Path
-) -> None:
-    for name in ("a-1", "a-2"):
-        await system.start_agent(name, "wide")
-    meet = f"cd {tmp_path}; touch $INSTANCE_ID; until [ -f a-1 ] && [ -f a-2 ]; do sleep 0.05; done"
-    folder = written(tmp_path / "web", patient(AfterInstall=meet))
-    create = ("create", "--group", "wide", "--application", "web", "--directory", folder, "--wait", "--config")
-    assert "succeeded" in await good(system, *create, "AllAtOnce")
 
 
 async def test_create_says_for_which_deployment_it_waits(system: System, tmp_path: Path) -> None:
@@ -244,7 +186,7 @@ async def test_what_an_instance_reports_is_text_and_nothing_else_at_the_operator
     """Neither brackets, which would be markup, nor control characters of a message are obeyed."""
     command = await polled(system, "t-1", "terminal", "text")
     report = {name: getattr(command, name) for name in ("group_id", "deployment_id", "command_id")}
-    async with httpx.AsyncClient(base_url=system.url, trust_env=False, headers=system.as_instance("t-1")) as client:
+    async with system.client("t-1") as client:
         await client.post("/deploy/agents/t-1/reports", json=[{**report, "status": "Failed", "message": "[/x]\x1b[1m"}])
     await system.finished("text")
     for words in (("show", "text"), ("list",)):

@@ -21,12 +21,13 @@ import httpx
 import pytest
 import pytest_asyncio
 from tests.conftest import missing
-from tests.functions.deploy.local_system import ROOT, System, hooks, running_system
+from tests.functions.deploy.local_system import System, hooks, running_system, written
 from tests.functions.kms.local_system import ShiftedClock, everything
+from tests.runtime.cli.commands import Sixfold
+from tests.support.pages import ROOT
 from tests.support.waiting import eventually
 
 from sixfold.files import credentials as tokens
-from sixfold_events.types.kms import AuditRecordAppended
 from sixfold_functions.deploy import registration
 from sixfold_functions.deploy.agent import credentials_endpoint, hook_script
 from sixfold_functions.deploy.agent.gateway_client import Connection
@@ -52,35 +53,19 @@ async def system(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Syst
             yield system
 
 
-async def typed(system: System, block: str) -> str:
-    """What a block of shell prints in a folder that has the system and the examples."""
-    folder = system.data_dir.parent
-    if not (folder / "examples").exists():
-        shutil.copytree(EXAMPLE, folder / "examples" / EXAMPLE.name)
-    kept = {name: value for name, value in os.environ.items() if not name.startswith(("AWS_", "SIXFOLD_"))}
-    command = ["bash", "-euo", "pipefail", "-c", block.replace("http://127.0.0.1:6480", system.url)]
-    done = await asyncio.to_thread(
-        subprocess.run, command, cwd=folder, env=kept, capture_output=True, text=True, check=False, timeout=100
-    )
-    assert done.returncode == 0, f"{block}\n{done.stdout}\n{done.stderr}"
-    return str(done.stdout)
+async def sixfold(system: System, *lines: str) -> None:
+    for line in lines:
+        await asyncio.to_thread(Sixfold(system.data_dir).good, *line.split())
 
 
-async def links_of(system: System) -> list[AuditRecordAppended]:
-    """The audit trail; links of calls that ended together are in one record."""
-    records = await everything(system.process.require_bus(), "kms.audit")
-    decoded = [system.process.registry.decode(each.value, each.headers) for each in records]
-    return [link for event in decoded for link in entries.links_of(event)]
-
-
-async def audited(system: System, name: str, who: str, error_code: str = "") -> dict[str, Any]:
+async def audited(system: System, name: str, who: str, error: str = "") -> dict[str, Any]:
     """The newest record of a call that `who` made."""
 
     async def look() -> dict[str, Any] | None:
-        links = await links_of(system)
-        records = [
-            json.loads(each.record) for each in links if (each.event_name, each.error_code) == (name, error_code)
-        ]
+        found = await everything(system.process.require_bus(), "kms.audit")
+        events = [system.process.registry.decode(each.value, each.headers) for each in found]
+        links = [link for event in events for link in entries.links_of(event)]  # calls that end together share an event
+        records = [json.loads(each.record) for each in links if (each.event_name, each.error_code) == (name, error)]
         return next((each for each in reversed(records) if who in json.dumps(each["userIdentity"])), None)
 
     return await eventually(look, f"a record of {name} by {who}") or {}
@@ -102,16 +87,17 @@ def settings_of(system: System, instance: str) -> Settings:
 
 
 async def test_the_example_opens_its_settings_as_its_page_says(system: System) -> None:
-    seen = ""
-    for block in re.findall(r"^```bash\n(.*?)^```", (EXAMPLE / "README.md").read_text(), re.MULTILINE | re.DOTALL):
-        seen += await typed(system, block)
-    assert PASSWORD in seen
+    folder = system.data_dir.parent
+    copy = shutil.copytree(EXAMPLE, folder / "examples" / EXAMPLE.name)
+    blocks = re.findall(r"^```bash\n(.*?)^```", (EXAMPLE / "README.md").read_text(), re.MULTILINE | re.DOTALL)
+    script = "".join(f"({block})\n" for block in blocks).replace("http://127.0.0.1:6480", system.url)
+    command = ["bash", "-euo", "pipefail", "-c", script]
+    kept = {name: value for name, value in os.environ.items() if not name.startswith(("AWS_", "SIXFOLD_"))}
+    assert PASSWORD in await asyncio.to_thread(subprocess.check_output, command, cwd=folder, env=kept, text=True)
     path = system.folder("i-1") / "root" / "srv" / "greeter" / "settings.json"
     assert json.loads(path.read_text()) == {"database_password": PASSWORD}
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
-    assert (
-        PASSWORD.encode() not in (system.data_dir.parent / "examples" / EXAMPLE.name / "settings.sealed").read_bytes()
-    )
+    assert PASSWORD.encode() not in (copy / "settings.sealed").read_bytes()
     opened = await audited(system, "Decrypt", "assumed-role/greeter/i-1")
     assert opened["requestParameters"]["encryptionContext"] == {"application": "greeter"}
     lent = await audited(system, "AssumeRole", "ec2.amazonaws.com")
@@ -121,11 +107,11 @@ async def test_the_example_opens_its_settings_as_its_page_says(system: System) -
 
 
 async def test_only_a_running_deployments_own_token_opens_the_endpoint(system: System) -> None:
-    await typed(system, "sixfold role create lonely --for-instances; sixfold deploy give-profile lonely i-1")
+    await sixfold(system, "role create lonely --for-instances", "deploy give-profile lonely i-1")
     root = system.folder("i-1") / "root"
     script = 'env > "$INSTANCE_ROOT/env.new"; mv "$INSTANCE_ROOT/env.new" "$INSTANCE_ROOT/env"\n'
     script += 'until [ -f "$INSTANCE_ROOT/go" ]; do sleep 0.05; done'
-    await system.request("d-endpoint", await system.store(hooks(AfterInstall=script)))
+    await system.request("d-endpoint", hooks(AfterInstall=script))
     await eventually((root / "env").exists, "the script runs")
     found = dict(line.split("=", 1) for line in (root / "env").read_text().splitlines())
     uri, token = found["AWS_CONTAINER_CREDENTIALS_FULL_URI"], token_in(found)
@@ -151,19 +137,17 @@ async def test_only_a_running_deployments_own_token_opens_the_endpoint(system: S
 
 async def test_an_instance_gets_its_own_roles_credentials_and_none_once_it_is_removed(system: System) -> None:
     await registration.register(system.process, "i-7")
-    await typed(system, "sixfold role create removed --for-instances; sixfold deploy give-profile removed i-7")
+    await sixfold(system, "role create removed --for-instances", "deploy give-profile removed i-7")
 
     async def ask(instance: str) -> httpx.Response:
-        shown = tokens.token(tokens.create(system.data_dir, kind="agent", name=instance))
-        async with httpx.AsyncClient(base_url=system.url, trust_env=False, timeout=30) as http:
-            headers = {"Authorization": f"Bearer {shown}"}
-            return await http.post("/identity/instance-credentials?instance=i-7", headers=headers)
+        async with system.client(instance) as http:
+            return await http.post("/identity/instance-credentials?instance=i-7")
 
     assert (await ask("i-7")).json()["RoleArn"].endswith(":role/removed")
     other = await ask("i-8")
     assert (other.status_code, other.json()["code"]) == (404, "NoSuchEntity")
     assert other.json()["detail"] == "The instance i-8 has no instance profile"
-    await typed(system, "sixfold deploy forget i-7")
+    await sixfold(system, "deploy forget i-7")
     assert (await ask("i-7")).json()["detail"] == "The instance i-7 has no instance profile"
     assert (await audited(system, "AssumeRole", "ec2.amazonaws.com", "NoSuchEntity"))["errorMessage"]
     operator = tokens.token(system.data_dir / tokens.FOLDER / tokens.BOOTSTRAP)
@@ -173,7 +157,7 @@ async def test_an_instance_gets_its_own_roles_credentials_and_none_once_it_is_re
 
 
 async def test_credentials_are_renewed_at_half_their_time_and_outlast_a_gateway_that_is_away(system: System) -> None:
-    await typed(system, "sixfold role create renewed --for-instances; sixfold deploy give-profile renewed i-9")
+    await sixfold(system, "role create renewed --for-instances", "deploy give-profile renewed i-9")
     settings, clock = settings_of(system, "i-9"), ShiftedClock()
     folder = system.data_dir / "tokens-of-i-9"
     folder.mkdir()
@@ -217,20 +201,13 @@ async def test_a_script_of_another_user_reads_its_token_and_further_users_do_not
     agent = Folder(open_folder / "agent")
     agent.make()
     settings = settings_of(system, "i-1")
-    revision = agent.revision("group", "deployment") / "archive"
-    (revision / "scripts").mkdir(parents=True)
-    (revision / "scripts" / "read.sh").write_text('#!/bin/sh\nwc -c < "$AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"\n')
+    script = '#!/bin/sh\nwc -c < "$AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"\n'
+    revision = written(agent.revision("group", "deployment") / "archive", {"read.sh": script})
 
     async def run(environment: dict[str, str], user: str) -> str:
+        variables = {"PATH": os.defpath, **environment}
         with contextlib.closing(hook_script.Log(open_folder / f"{user}.log")) as log:
-            await hook_script.run(
-                revision,
-                "scripts/read.sh",
-                timeout_s=10,
-                environment={"PATH": os.defpath, **environment},
-                user=user,
-                log=log,
-            )
+            await hook_script.run(revision, "read.sh", timeout_s=10, environment=variables, user=user, log=log)
             return log.tail()
 
     async with credentials_endpoint.lending(agent.tokens, Connection(settings), ShiftedClock()) as endpoint:

@@ -8,21 +8,14 @@ import tempfile
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-import msgspec
 import pytest
-from tests.functions.deploy.local_system import hooks
+from tests.functions.deploy.local_system import hooks, requested, written
 from tests.support import disks
 
 from sixfold.errors import UsageError
 from sixfold.files import content_store
 from sixfold.testing import Harness, ManualClock
-from sixfold_events.types.deploy import (
-    AgentCommandIssued,
-    DeployCatalogChanged,
-    DeploymentChanged,
-    DeploymentFinished,
-    DeploymentRequested,
-)
+from sixfold_events.types.deploy import AgentCommandIssued, DeployCatalogChanged, DeploymentChanged, DeploymentFinished
 from sixfold_functions.deploy import handlers, settings
 from sixfold_functions.deploy.revision import bundle
 from sixfold_functions.deploy.topics import TOPICS
@@ -41,22 +34,10 @@ async def group_of(data_dir: Path, *instances: str) -> AsyncIterator[Harness]:
         yield harness
 
 
-def revision(folder: Path) -> Path:
-    for path, text in hooks(ApplicationStart="true").items():
-        folder.mkdir(exist_ok=True)
-        (folder / path).write_text(text)
-        (folder / path).chmod(0o755)
-    packed = folder.with_suffix(".tar.gz")
-    bundle.pack(folder, packed)
-    return packed
-
-
 async def request(harness: Harness, name: str, folder: Path, **changes: str) -> None:
-    artifact = await content_store.FolderObjects(harness.data_dir / "artifacts").put(revision(folder))
-    wanted = DeploymentRequested(
-        deployment_id=name, application="web", group="production", revision="1" * 40, artifact=artifact, creator="user"
-    )
-    await harness.publish(msgspec.structs.replace(wanted, **changes))
+    bundle.pack(written(folder, hooks(ApplicationStart="true")), packed := folder.with_suffix(".tar.gz"))
+    artifact = await content_store.FolderObjects(harness.data_dir / "artifacts").put(packed)
+    await harness.publish(requested(name, artifact, **changes))
 
 
 async def ended(harness: Harness) -> list[tuple[str, str, str]]:

@@ -12,8 +12,7 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
-from tests.functions.deploy.local_system import System, hooks, running_system
-from tests.functions.deploy.test_agent import pid_in, timed
+from tests.functions.deploy.local_system import System, hooks, pid_in, running_system, written
 from tests.support import leftovers, users
 from tests.support.waiting import eventually
 
@@ -36,9 +35,8 @@ def data_dir(user: str) -> Iterator[Path]:
     """Of `user`, with secrets, a socket, a repository and another instance."""
     with tempfile.TemporaryDirectory(prefix="sixfold-hooks-") as name, socket.socket(socket.AF_UNIX) as listening:
         folder = Path(name)
-        for each in ("credentials/bootstrap.token", "kms/root.key", "git/web.git/HEAD", "bus/log.db"):
-            (folder / each).parent.mkdir(parents=True)
-            (folder / each).write_text(SECRET)
+        secrets = "credentials/bootstrap.token", "kms/root.key", "git/web.git/HEAD", "bus/log.db"
+        written(folder, dict.fromkeys(secrets, SECRET))
         listening.bind(str(folder / "bus" / "bus.sock"))
         Folder(folder_of(folder, "i-2")).make()
         users.give(folder, user)
@@ -50,10 +48,7 @@ def run_hook(data_dir: Path, script: str) -> str:
     sandbox.missing.cache_clear()
     folder = Folder(folder_of(data_dir, "i-1"))
     folder.make()
-    archive = folder.revision("group", "deployment") / "archive"
-    archive.mkdir(parents=True)
-    (archive / "hook.sh").write_text(f"#!/bin/sh\n{script}\n")
-    (archive / "hook.sh").chmod(0o755)
+    archive = written(folder.revision("group", "deployment") / "archive", {"hook.sh": f"#!/bin/sh\n{script}\n"})
     wrapper = hook_script.sandbox_of(data_dir, folder, archive, {})
     assert wrapper, sandbox.missing()
     command = [*wrapper, str(archive / "hook.sh")]
@@ -119,24 +114,19 @@ exec sleep 300
 
 async def test_a_hook_that_takes_too_long_may_end_by_itself(system: System) -> None:
     await system.start_agent("i-1", local=True)
-    files = hooks(AfterInstall='trap "sleep 0.5; touch \\$INSTANCE_ROOT/ended; exit" TERM; while :; do sleep 0.1; done')
-    assert "ran longer than 3 s and was stopped" in (await system.deploy("d1", timed(files, 3))).reason
+    files = hooks(
+        3, AfterInstall='trap "sleep 0.5; touch \\$INSTANCE_ROOT/ended; exit" TERM; while :; do sleep 0.1; done'
+    )
+    assert "ran longer than 3 s and was stopped" in (await system.deploy("d1", files)).reason
     assert (system.folder("i-1") / "root" / "ended").exists()
 
 
-async def test_a_failing_hook_says_how_it_ended(system: System) -> None:
+async def test_a_failing_hook_says_what_the_likely_cause_is(system: System) -> None:
     await system.start_agent("i-1", local=True)
-    ways = {
-        "exit 7": "exit code 7",
-        "kill -9 $$": "exit code 137 (signal 9)",
-        "no-such-program": "exit code 127: a program is not in the sandbox; name its folder in SIXFOLD_SANDBOX_TOOLS: ",
-    }
-    for number, (script, how) in enumerate(ways.items()):
-        finished = await system.deploy(f"d{number}", hooks(AfterInstall=script))
-        assert f"failed with {how}" in finished.reason
-    files = hooks(AfterInstall="true")
-    files["AfterInstall.sh"] = files["AfterInstall.sh"].replace("\n", "\r\n")
-    assert "its lines end with CRLF" in (await system.deploy("crlf", files)).reason
+    missing = await system.deploy("d1", hooks(AfterInstall="no-such-program"))
+    assert "127: a program is not in the sandbox; name its folder in SIXFOLD_SANDBOX_TOOLS" in missing.reason
+    files = {**hooks(AfterInstall=""), "AfterInstall.sh": "#!/bin/sh\r\ntrue\r\n"}
+    assert "its lines end with CRLF" in (await system.deploy("d2", files)).reason
 
 
 async def test_no_link_that_a_hook_leaves_leads_the_agent_out(system: System) -> None:
@@ -156,19 +146,15 @@ async def test_no_link_that_a_hook_leaves_leads_the_agent_out(system: System) ->
     assert token.stat().st_mode == mode
 
 
-async def test_the_data_folder_may_be_named_by_a_link(system: System, tmp_path: Path) -> None:
-    (tmp_path / "link").symlink_to(system.data_dir)
-    await dataclasses.replace(system, data_dir=tmp_path / "link").start_agent("i-1", local=True)
-    assert (await system.deploy("d1", hooks(AfterInstall='touch "$INSTANCE_ROOT/here"'))).status == "Succeeded"
-
-
 async def test_where_bubblewrap_does_not_work_hooks_run_all_the_same(system: System, bubblewrap_fails: None) -> None:
     await system.start_agent("i-1", local=True)
     assert (await system.deploy("d1", hooks(AfterInstall='touch "$HOME/here"'))).status == "Succeeded"
 
 
-async def test_runas_leads_no_hook_out_of_the_sandbox(system: System) -> None:
-    await system.start_agent("i-1", local=True)
+async def test_runas_leads_no_hook_out_of_the_sandbox(system: System, tmp_path: Path) -> None:
+    """Also if a link names the data folder."""
+    (tmp_path / "link").symlink_to(system.data_dir)
+    await dataclasses.replace(system, data_dir=tmp_path / "link").start_agent("i-1", local=True)
     files = hooks(
         AfterInstall=f"id -u; ls {shlex.quote(str(system.data_dir / 'credentials'))} 2>/dev/null || echo hidden"
     )

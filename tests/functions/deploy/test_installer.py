@@ -7,6 +7,7 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+from tests.functions.deploy.local_system import written
 
 from sixfold_functions.deploy.agent import installer
 from sixfold_functions.deploy.agent.state_folder import Folder, OutsideRootError, safe_name
@@ -23,10 +24,8 @@ def folder(tmp_path: Path) -> Folder:
 
 
 def revision(path: Path, *names: str) -> Path:
-    for name in names:
-        (path / name).parent.mkdir(parents=True, exist_ok=True)
-        (path / name).write_text(name)
-    return path
+    """Each file has its name as its content."""
+    return written(path, {name: name for name in names})
 
 
 def spec(files: str = "", more: str = "") -> appspec.AppSpec:
@@ -75,32 +74,24 @@ def test_a_crash_leaves_no_files(folder: Folder, tmp_path: Path, made: int) -> N
 
 
 def test_a_torn_last_line_of_the_manifest_is_not_followed(folder: Folder) -> None:
-    (folder.root / "srv").mkdir()
-    (folder.root / "srv/web").write_text("somebody's")
-    (folder.root / "srv/old").write_text("ours")
+    written(folder.root / "srv", {"web": "somebody's", "old": "ours"})
     folder.cleanup(GROUP).write_text("/srv/old\n/srv/web")
     installer.undo(folder, GROUP)
     assert tree(folder) == {"srv", "srv/web"}
 
 
 @pytest.mark.parametrize(
-    ("behaviour", "content", "after_next"),
-    [("OVERWRITE", "a", None), ("RETAIN", "somebody's", "somebody's"), ("DISALLOW", None, None)],
+    ("behaviour", "content", "after_next"), [("OVERWRITE", "a", None), ("RETAIN", "somebody's", "somebody's")]
 )
 def test_a_file_that_exists_already_is_refused_overwritten_or_retained(
-    folder: Folder, tmp_path: Path, behaviour: str, content: str | None, after_next: str | None
+    folder: Folder, tmp_path: Path, behaviour: str, content: str, after_next: str | None
 ) -> None:
-    place = folder.root / "srv/web/a"
-    place.parent.mkdir(parents=True)
-    place.write_text("somebody's")
-    chosen = spec(ALL, f"file_exists_behavior: {behaviour}\n")
+    place = written(folder.root / "srv/web", {"a": "somebody's"}) / "a"
     archive = revision(tmp_path / "r1", "a")
-    if content is None:
-        with pytest.raises(installer.InstallError, match="/srv/web/a exists on the instance"):
-            installer.install(folder, GROUP, chosen, archive)
-        assert place.read_text() == "somebody's"
-        return
-    installer.install(folder, GROUP, chosen, archive)
+    with pytest.raises(installer.InstallError, match="/srv/web/a exists on the instance"):
+        installer.install(folder, GROUP, spec(ALL, "file_exists_behavior: DISALLOW\n"), archive)
+    assert place.read_text() == "somebody's"
+    installer.install(folder, GROUP, spec(ALL, f"file_exists_behavior: {behaviour}\n"), archive)
     assert place.read_text() == content
     installer.install(folder, GROUP, spec(ALL), revision(tmp_path / "r2", "b"))
     assert (place.read_text() if place.exists() else None) == after_next
@@ -149,7 +140,7 @@ def test_permissions_fall_on_what_they_name(folder: Folder, tmp_path: Path) -> N
     installer.install(folder, GROUP, spec(ALL, PERMISSIONS), archive)
     modes = {name: (folder.root / "srv/web" / name).stat().st_mode & 0o777 for name in ("a.sh", "private.sh", "sub")}
     assert modes == {"a.sh": 0o750, "private.sh": 0o600, "sub": 0o700}
-    assert (folder.root / "srv/web/sub/b.sh").stat().st_mode & 0o777 == 0o644
+    assert (folder.root / "srv/web/sub/b.sh").stat().st_mode & 0o777 == 0o755, "as in the revision"
 
 
 def test_a_link_on_the_instance_that_leads_out_of_its_root_is_not_followed(folder: Folder, tmp_path: Path) -> None:

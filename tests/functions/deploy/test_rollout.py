@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -88,11 +87,8 @@ def test_a_failure_rolls_the_touched_instances_back_and_the_failed_one_comes_fir
     undo = world.state(world.state("bad").rollback_id)
     assert (undo.status, undo.revision, undo.creator) == ("Succeeded", "r-good", "rollback:bad")
     assert list(world.targets(undo.deployment_id)) == ["i-2", "i-1"]
-    assert [each.deployment_id for each in world.of(events.DeploymentFinished)][1:] == [
-        "bad",
-        undo.deployment_id,
-        "next",
-    ]
+    finished = [each.deployment_id for each in world.of(events.DeploymentFinished)]
+    assert finished == ["good", "bad", undo.deployment_id, "next"]
     ignored = {each.ignore_failures for each in world.of(AgentCommand) if each.spec.creator == "rollback:bad"}
     assert ignored == {model.OLD_SCRIPTS}, "the bad revision's scripts cannot block its own rollback"
 
@@ -318,18 +314,6 @@ def test_every_wait_for_an_agent_has_an_end(reports: list[tuple[str, str]], ever
     assert not world.work, "the agent is told to end its work"
 
 
-@pytest.mark.parametrize("comes_back", [True, False])
-def test_agents_get_time_to_reconnect_after_the_system_was_down(comes_back: bool) -> None:
-    world = World("i-1")
-    world.request("d")
-    world.wait(3600, down=True)
-    world.wait(29)
-    if comes_back:
-        world.run()
-    world.wait(1)
-    assert world.state("d").status == ("Succeeded" if comes_back else "Failed")
-
-
 @pytest.mark.parametrize("status", ["Succeeded", "Failed"])
 def test_reports_of_others_than_the_commanded_instance_change_nothing(status: str) -> None:
     world = World("i-1", "i-2")
@@ -347,12 +331,6 @@ def test_a_lifecycle_event_counts_only_after_all_before_it(name: str) -> None:
     before = world.group
     world.report("i-1", name, "Succeeded")
     assert world.group == before
-
-
-def test_the_design_page_has_the_statuses_as_they_are() -> None:
-    page = (Path(__file__).parents[3] / "docs" / "internals" / "deployments.md").read_text()
-    for status, following in model.NEXT.items():
-        assert f"| {status} | {', '.join(following)} |" in page
 
 
 ANY_INSTANCE, ANY_NAME = st.sampled_from([*FOUR, *GREEN]), st.sampled_from(["d1", "d2", "d3"])

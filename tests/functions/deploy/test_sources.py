@@ -125,16 +125,11 @@ def servers(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Server, Server]]:
 
 
 async def test_an_object_in_s3_is_checked_by_version_etag_and_digest(
-    process: Process,
-    s3_url: str,
-    monkeypatch: pytest.MonkeyPatch,
+    process: Process, s3_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name, value in (
-        (sources.S3_ENDPOINT, s3_url),
-        (sources.S3_ACCESS_KEY_ID, "a"),
-        (sources.S3_SECRET_ACCESS_KEY, "b"),
-    ):
-        monkeypatch.setenv(name, value)
+    monkeypatch.setenv(sources.S3_ENDPOINT, s3_url)
+    monkeypatch.setenv(sources.S3_ACCESS_KEY_ID, "a")
+    monkeypatch.setenv(sources.S3_SECRET_ACCESS_KEY, "b")
     store = boto3.client("s3", "us-east-1", endpoint_url=s3_url, aws_access_key_id="a", aws_secret_access_key="b")
     store.create_bucket(Bucket="releases")
     store.put_bucket_versioning(Bucket="releases", VersioningConfiguration={"Status": "Enabled"})
@@ -191,10 +186,8 @@ async def test_zip_tar_and_tgz_become_the_same_artifact(process: Process, tmp_pa
     assert await fetch(process, s3(artifact, "sixfold", bundleType="tgz")) == artifact
     unpack(process.objects.folder / artifact, tmp_path / "out", "web-1/")
     assert (tmp_path / "out/link").readlink() == Path("run.sh")
-    assert [stat.S_IMODE((tmp_path / "out" / name).stat().st_mode) for name in ("run.sh", "appspec.yml")] == [
-        0o755,
-        0o644,
-    ]
+    modes = [stat.S_IMODE((tmp_path / "out" / name).stat().st_mode) for name in ("run.sh", "appspec.yml")]
+    assert modes == [0o755, 0o644]
 
 
 @pytest.mark.parametrize(

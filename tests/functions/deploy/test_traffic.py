@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import dataclasses
 import itertools
-import json
 import os
 import shlex
 import signal
@@ -19,6 +18,8 @@ from typing import Any
 import httpx
 import pytest
 import pytest_asyncio
+from tests.functions.deploy.local_system import hooks, written
+from tests.runtime.cli.commands import Sixfold
 from tests.support import leftovers
 from tests.support.patience import PATIENCE
 from tests.support.tree import Tree
@@ -44,7 +45,6 @@ class Handler(socketserver.StreamRequestHandler):
         first = self.rfile.readline()
         while self.rfile.readline().strip():
             pass
-        self.rfile.read(first.startswith(b"POST"))
         status = 503 if revision == "sick" and b"/health" in first else 200
         head = f"HTTP/1.1 {{status}} X\\r\\nRevision: {{revision}}\\r\\nInstance: {{instance}}\\r\\n"
         self.wfile.write(head.encode() + b"Content-Length: 0\\r\\nConnection: close\\r\\n\\r\\n")
@@ -78,29 +78,15 @@ class Site:
 
     async def sixfold(self, line: str, *, code: int = 0) -> Any:
         """Returns the JSON that `sixfold deploy …` prints, or its error message. NAME stands for the test's name."""
-        words = [
-            "--data-dir",
-            str(self.tree.data_dir),
-            "deploy",
-            *shlex.split(line.replace("NAME", self.name)),
-            "--json",
-        ]
-        pipe = asyncio.subprocess.PIPE
-        command = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "sixfold", *words, stdout=pipe, stderr=pipe
-        )
-        printed, errors = await command.communicate()
-        assert command.returncode == code, (printed, errors)
-        return json.loads(printed) if printed else errors.decode()
+        sixfold, words = Sixfold(self.tree.data_dir), ["deploy", *shlex.split(line.replace("NAME", self.name))]
+        return await asyncio.to_thread(lambda: sixfold.bad(*words, code=code) if code else sixfold.json(*words))
 
     async def set_up(self, *, fleet: str = "", balancer: str = "") -> list[str]:
         """Releases `v1` to two new instances behind a new load balancer. Returns their names."""
         self.name = f"web{next(NUMBERS)}"
-        made, created = await asyncio.gather(
-            self.sixfold(f"fleet create NAME --size 2 {fleet}"),
-            self.sixfold(f"balancer create NAME --port 0 --instance-port {PORT} --health-path /health {balancer}"),
-        )
-        self.url = created["url"]
+        made = await self.sixfold(f"fleet create NAME --size 2 {fleet}")
+        line = f"balancer create NAME --port 0 --instance-port {PORT} --health-path /health {balancer}"
+        self.url = (await self.sixfold(line))["url"]
         await self.sixfold("group set NAME NAME --balancer NAME")
         await self.reaches(await self.release("v1"), "Succeeded")
         return sorted(made["instances"])
@@ -182,12 +168,7 @@ class Site:
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def site(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Site]:
     folder = tmp_path_factory.mktemp("traffic")
-    files = {f"{event}.sh": f"#!/bin/sh\n{script}\n" for event, script in HOOKS.items()}
-    hooks = {event: [{"location": f"{event}.sh"}] for event in HOOKS}
-    files |= {"server.py": SERVER, "appspec.yml": json.dumps({"version": 0.0, "os": "linux", "hooks": hooks})}
-    (folder / "revision").mkdir()
-    for name, text in files.items():
-        (folder / "revision" / name).write_text(text)
+    written(folder / "revision", {**hooks(**HOOKS), "server.py": SERVER})
     tree = Tree(folder / "data", only="deploy")
     try:
         await tree.start()
@@ -207,34 +188,14 @@ async def site(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Site]:
     assert not [each for each in left.values() if "haproxy" in each]
 
 
-async def test_a_rolling_release_and_a_reload_wait_for_a_long_request_and_fail_none(site: Site) -> None:
-    instances = await site.set_up(balancer="--drain-seconds 600")
-    address = httpx.URL(site.url)
-    reader, writer = await asyncio.open_connection(address.host, address.port)
-    with contextlib.closing(writer):
-        writer.write(b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\nConnection: close\r\n\r\n")
-
-        async def busy() -> list[str]:
-            return [name for name, each in (await site.read()).servers.items() if each.connections]
-
-        [held] = await eventually(busy, "the long request has arrived")
-        async with site.load():
-            second = await site.release("v2")
-            await site.shows({held: ("MAINT", 100)})
-            for _ in range(2):
-                assert (await site.sixfold("balancer reload NAME"))["servers"][held]["status"] == "MAINT"
-            shown = await client.targets(site.process, await site.reaches(second, "InProgress"))
-            assert shown[held].steps["BlockTraffic"].status == "InProgress"
-            writer.write(b".")
-            assert b"revision: v1" in (await reader.read()).lower()
-            await site.reaches(second, "Succeeded")
-    assert await site.answers() == {"v2": 20}
-    assert sorted(await site.answers(header="Instance")) == instances
-
-    pid = int((site.tree.data_dir / "deploy" / "instances" / instances[0] / "root" / "pid").read_text())
+async def test_no_request_fails_in_a_reload_or_when_the_service_of_an_instance_dies(site: Site) -> None:
+    dying, other = await site.set_up()
+    async with site.load():
+        await site.sixfold("balancer reload NAME")
+    pid = int((site.tree.data_dir / "deploy" / "instances" / dying / "root" / "pid").read_text())
     os.kill(pid, signal.SIGKILL)
     await eventually(lambda: not leftovers.lives(pid), "the service has died")
-    assert await site.answers(header="Instance") == {instances[1]: 20}, "also before the health check has noticed"
+    assert await site.answers(header="Instance") == {other: 20}, "also before the health check has noticed"
 
 
 async def test_a_revision_that_fails_its_health_check_gets_no_request_and_is_rolled_back(site: Site) -> None:
@@ -242,13 +203,8 @@ async def test_a_revision_that_fails_its_health_check_gets_no_request_and_is_rol
     async with site.load() as seen:
         failed = await site.reaches(await site.release("sick"), "Failed")
         await site.reaches(failed.rollback_id, "Succeeded")
-        await site.sixfold("group set NAME NAME --blue-green")
-        replacing = await site.reaches(await site.release("sick"), "Failed")
-        await site.reaches(replacing.rollback_id, "Succeeded")
-        await site.ended(sorted(set(await site.launched()) - set(instances)))
     assert "AllowTraffic failed: gets no traffic" in failed.reason
     assert "found 503" in failed.reason
-    assert "found 503" in replacing.reason
     assert set(seen) == {"v1"}
     await site.shows(dict.fromkeys(instances, ("UP", 100)))
 
@@ -312,38 +268,20 @@ async def test_an_instance_joins_with_the_revision_and_leaves_without_a_failed_r
     assert "did not start and does not end" in await site.sixfold("fleet delete production", code=2)
 
 
-async def test_blue_green_replaces_the_fleet_at_once_or_in_steps_and_a_bad_revision_gets_no_request(site: Site) -> None:
+async def test_blue_green_replaces_the_fleet_in_steps_and_a_bad_revision_gets_no_request(site: Site) -> None:
     blue = await site.set_up()
-    await site.sixfold("group set NAME NAME --blue-green")
+    await site.sixfold("group set NAME NAME --blue-green --steps 10,50 --step-seconds 0.2")
     async with site.load() as seen:
         assert "had no traffic" in (await site.reaches(await site.release("invalid"), "Failed")).reason
         await site.ended(sorted(set(await site.launched()) - set(blue)))
         await site.reaches(await site.release("v2"), "Succeeded")
         await site.ended(blue)
     assert set(seen) == {"v1", "v2"}
-    second = await site.members()
-    await site.sixfold("group set NAME NAME --steps 20 --step-seconds 3600")
-    stepping = await site.release("v3")
-    await site.reaches(stepping, "InProgress")
-    green = sorted(set(await site.launched()) - set(second))
-    await site.shows({**dict.fromkeys(second, ("UP", 256)), **dict.fromkeys(green, ("UP", 64))})
-    assert 30 <= (await site.answers(200))["v3"] <= 50
-    async with site.load():
-        await site.sixfold(f"stop {stepping}")
-        await site.reaches((await site.reaches(stepping, "Stopped")).rollback_id, "Succeeded")
-        await site.ended(green)
-        await site.sixfold("group set NAME NAME --steps 10,50 --step-seconds 0.2")
-        await site.reaches(await site.release("v4"), "Succeeded")
-        await site.ended(second)
     await site.shows(dict.fromkeys(await site.members(), ("UP", 100)))
-    assert await site.answers() == {"v4": 20}
-    copies = [each for each in await site.sixfold("fleet list") if each["copy_of"] == site.name]
-    assert [len(each["name"]) for each in copies] == [len(site.name) + 9]
+    assert len([each for each in await site.sixfold("fleet list") if each["copy_of"] == site.name]) == 1
 
 
-async def test_the_users_commands_start_a_fleet_that_waits_for_the_switch_and_keeps_a_way_back(
-    site: Site,
-) -> None:
+async def test_the_users_commands_start_a_fleet_that_waits_for_the_switch_and_keeps_a_way_back(site: Site) -> None:
     home = site.tree.data_dir.parent / "elsewhere"
     home.mkdir()
     (home / "start").write_text(

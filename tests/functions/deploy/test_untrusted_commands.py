@@ -18,7 +18,7 @@ from tests.support.waiting import eventually
 
 from sixfold.files import credentials
 from sixfold.publisher import Publisher
-from sixfold_events.types.deploy import AgentCommandIssued, AgentSeen, DeploymentStepReported
+from sixfold_events.types.deploy import AgentSeen, DeploymentStepReported
 from sixfold_functions.deploy import registration, routes, signed_command
 from sixfold_functions.deploy.agent.gateway_client import Connection, UnreachableError
 from sixfold_functions.deploy.agent.settings import Settings
@@ -34,19 +34,9 @@ async def payroll(system: System) -> System:
     return system
 
 
-def http(system: System, instance: str, fleet: str = "production") -> httpx.AsyncClient:
-    """A client that shows the credential of this instance."""
-    headers = system.as_instance(instance, fleet)
-    return httpx.AsyncClient(base_url=system.url, trust_env=False, headers=headers, timeout=40)
-
-
-async def commanded(system: System, deployment: str) -> AgentCommandIssued:
-    return (await system.eventually(AgentCommandIssued, lambda each: each.deployment_id == deployment))[0]
-
-
 async def test_an_agent_refuses_forged_and_repeated_commands(payroll: System) -> None:
     assert (await payroll.deploy("d1", HOOK, group="payroll")).status == "Succeeded"
-    genuine = await commanded(payroll, "d1")
+    genuine = await payroll.commanded("d1")
     trusted = signed_command.public_key(payroll.data_dir / "deploy" / "signing.pub")
     order = signed_command.verify(genuine.payload, genuine.signature, trusted)
     forged = msgspec.structs.replace(order, command_id="d9/i-1", deployment_id="d9")
@@ -83,7 +73,7 @@ async def test_whoever_listens_where_the_gateway_was_gets_no_secret_of_an_instan
 async def test_an_agent_sees_its_own_commands_only(system: System) -> None:
     operator = {"Authorization": f"Bearer {credentials.token(credentials.bootstrap(system.data_dir))}"}
     query = "?after=-1&wait=0"
-    async with http(system, "own") as own, httpx.AsyncClient(base_url=system.url, trust_env=False) as client:
+    async with system.client("own") as own, httpx.AsyncClient(base_url=system.url, trust_env=False) as client:
         assert (await own.get(f"/deploy/agents/own/commands{query}")).json() == {"commands": []}
         for method, path in (
             ("GET", f"/deploy/agents/other/commands{query}"),
@@ -96,16 +86,16 @@ async def test_an_agent_sees_its_own_commands_only(system: System) -> None:
 
 
 async def test_an_instance_is_in_the_group_of_its_credential_whatever_it_says(payroll: System) -> None:
-    async with http(payroll, "i-0") as client:
+    async with payroll.client("i-0") as client:
         assert (await client.get("/deploy/agents/i-0/commands?group=payroll&fleet=payroll")).status_code == 200
     assert (await payroll.deploy("grouped", HOOK, group="payroll")).status == "Succeeded"
-    assert (await commanded(payroll, "grouped")).instance == "i-1"
+    assert (await payroll.commanded("grouped")).instance == "i-1"
 
 
 async def test_an_artifact_is_given_only_to_an_instance_that_is_to_install_it(payroll: System) -> None:
     await payroll.deploy("artifact", HOOK, group="payroll")
-    artifact = (await commanded(payroll, "artifact")).artifact
-    async with http(payroll, "i-1", "payroll") as own, http(payroll, "i-2") as other:
+    artifact = (await payroll.commanded("artifact")).artifact
+    async with payroll.client("i-1", "payroll") as own, payroll.client("i-2") as other:
         given = await own.get(f"/deploy/artifacts/{artifact}")
         assert given.status_code == 200
         assert int(given.headers["content-length"]) == len(given.content) > 0
@@ -114,10 +104,10 @@ async def test_an_artifact_is_given_only_to_an_instance_that_is_to_install_it(pa
 
 
 async def test_what_an_instance_reports_is_its_own_in_its_own_group(payroll: System) -> None:
-    async with http(payroll, "victim", "victims") as victim, http(payroll, "i-4") as other:
+    async with payroll.client("victim", "victims") as victim, payroll.client("i-4") as other:
         await victim.get("/deploy/agents/victim/commands")
-        await payroll.request("claimed", await payroll.store(HOOK), group="victims")
-        command = json.loads((await commanded(payroll, "claimed")).payload)
+        await payroll.request("claimed", HOOK, group="victims")
+        command = json.loads((await payroll.commanded("claimed")).payload)
         report = {name: command[name] for name in ("group_id", "deployment_id", "command_id")} | {"status": "Failed"}
         for name, client in (("i-4", other), ("victim", victim)):
             answer = await client.post(f"/deploy/agents/{name}/reports", json=[{**report, "message": f"says {name}"}])
@@ -126,10 +116,10 @@ async def test_what_an_instance_reports_is_its_own_in_its_own_group(payroll: Sys
 
 
 async def test_an_instance_that_was_moved_gets_no_commands_of_its_old_group(system: System) -> None:
-    async with http(system, "mover", "old") as client:
+    async with system.client("mover", "old") as client:
         await client.get("/deploy/agents/mover/commands")
-        await system.request("moved", await system.store(HOOK), group="old")
-        artifact = (await commanded(system, "moved")).artifact
+        await system.request("moved", HOOK, group="old")
+        artifact = (await system.commanded("moved")).artifact
         await registration.register(system.process, "mover", fleet="new")
 
         async def told_to_stop() -> bool:
@@ -169,7 +159,7 @@ async def test_downloads_take_turns(
 
 async def test_nonsense_is_refused_with_what_was_expected(system: System) -> None:
     report = {"group_id": "g", "deployment_id": "d", "command_id": "c", "status": "Failed"}
-    async with http(system, "i-6") as client:
+    async with system.client("i-6") as client:
         for query, said in (("after=x&wait=0", "expected after=NUMBER"), ("after=1&wait=-5", "wait=SECONDS")):
             answer = await client.get(f"/deploy/agents/i-6/commands?{query}")
             assert answer.status_code == 400
@@ -190,11 +180,11 @@ async def test_nonsense_is_refused_with_what_was_expected(system: System) -> Non
 
 async def test_a_poll_waits_for_a_command_and_is_answered_when_the_gateway_stops(system: System) -> None:
     """Another gateway, which hears of the command a moment later, gives its artifact, too."""
-    async with http(system, "poller", "polling") as client:
+    async with system.client("poller", "polling") as client:
         path = "/deploy/agents/poller/commands?wait=25&after="
         polling = asyncio.create_task(client.get(path + "-1"))
         await system.eventually(AgentSeen, lambda each: each.instance == "poller")
-        await system.request("polled", await system.store(HOOK), group="polling")
+        await system.request("polled", HOOK, group="polling")
         (found,) = (await polling).json()["commands"]
         payload = json.loads(base64.b64decode(found["payload"]))
         assert (payload["deployment_id"], payload["instance"]) == ("polled", "poller")
