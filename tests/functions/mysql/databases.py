@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import concurrent.futures
 import contextlib
+import itertools
 import os
 import secrets
+import shlex
 import signal
-from collections.abc import Iterator
+import subprocess
+import threading
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +22,7 @@ from tests.support.patience import PATIENCE
 from sixfold_functions.mysql.cli import creation
 
 DEADLINE_S = 60.0 * PATIENCE
+WAITING = "SELECT 1 FROM information_schema.processlist WHERE state LIKE 'Waiting for semi-sync ACK%'"
 
 
 def free_port() -> str:
@@ -108,3 +114,46 @@ def system(folder: Path, *words: str) -> Iterator[commands.Sixfold]:
     finally:
         sixfold.spawn("down", timeout_s=DEADLINE_S)
         sixfold.kill()
+
+
+def shell(sixfold: commands.Sixfold, script: str, folder: Path | None = None) -> str:
+    """What a script of the documentation prints."""
+    command = ["bash", "-ec", f'sixfold() {{ {shlex.join(sixfold.command)} "$@"; }}\n{script}']
+    return subprocess.check_output(command, text=True, env=sixfold.environment, cwd=folder)
+
+
+def files_with(secret: bytes, folder: Path) -> Iterator[str]:
+    """The names of the files below `folder` that contain `secret`."""
+    for path in folder.rglob("*"):
+        with contextlib.suppress(FileNotFoundError):
+            if path.is_file() and secret in path.read_bytes():
+                yield path.name
+
+
+@contextlib.contextmanager
+def writing(
+    connect: Callable[[], pymysql.Connection[Any]], table: str, acknowledged: list[int], pause_s: float = 0
+) -> Iterator[Callable[[], None]]:
+    """Four clients insert rows. Yields a function that waits for more commits."""
+    numbers, done = itertools.count(max(acknowledged, default=0) + 1000), threading.Event()
+
+    def write() -> None:
+        while not done.wait(pause_s):
+            with contextlib.suppress(pymysql.MySQLError), connect() as connection:
+                while not done.wait(pause_s):
+                    connection.cursor().execute(f"INSERT INTO {table} (id) VALUES ({(number := next(numbers))})")
+                    acknowledged.append(number)
+
+    def go_on() -> None:
+        count = len(acknowledged) + 50
+        commands.eventually(lambda: len(acknowledged) > count, "commits go on")
+
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        clients = [pool.submit(write) for _ in range(4)]
+        try:
+            go_on()
+            yield go_on
+        finally:
+            done.set()
+    for client in clients:
+        client.result()

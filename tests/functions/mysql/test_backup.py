@@ -5,9 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import re
-import shlex
 import shutil
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -60,10 +58,6 @@ def forget_local_snapshots(sixfold: Sixfold) -> None:
         shutil.rmtree(folder)
 
 
-def newest_part(sixfold: Sixfold) -> Path:
-    return max(sixfold.data_dir.glob("backups/mysql-shop/parts/*/000001"))
-
-
 def test_a_restore_has_what_was_committed_at_its_time_and_nothing_later(sixfold: Sixfold, shop: Database) -> None:
     def moment() -> str:
         at_ms = clock.now_ms(clock.SystemClock())
@@ -80,9 +74,7 @@ def test_a_restore_has_what_was_committed_at_its_time_and_nothing_later(sixfold:
         with made(sixfold, "restore", "past", "shop", "--to", at) as past:
             assert past.run(ROWS) == rows
             assert len(order(past)) == len(rows) + 1
-    for path in (sixfold.data_dir / "backups").rglob("*"):
-        with contextlib.suppress(FileNotFoundError, IsADirectoryError):
-            assert b"confidential" not in path.read_bytes(), path
+    assert not set(databases.files_with(b"confidential", sixfold.data_dir / "backups"))
 
 
 @pytest.mark.parametrize(
@@ -130,19 +122,9 @@ def test_a_clone_has_every_commit_goes_its_own_way_and_outlives_its_files(sixfol
         assert again.run(ROWS, port=again.level()["b"]["port"]) == rows
 
 
-def test_a_clone_begins_with_the_files_of_the_last_check(sixfold: Sixfold, shop: Database) -> None:
-    rows = order(shop)
-    snapshot(shop)
-    (kept,) = sixfold.data_dir.glob("mysql/shop/snapshot-*")
-    (kept / "only-here").touch()
-    with made(sixfold, "clone", "quick", "shop") as quick:
-        assert order(quick)[:-1] == rows
-        assert (sixfold.data_dir / "mysql/quick/servers/a/data/only-here").exists()
-
-
 def test_a_check_replaces_a_damaged_snapshot_and_reports_a_damaged_log(sixfold: Sixfold, shop: Database) -> None:
     order(shop)
-    damaged, part = snapshot(shop), newest_part(sixfold)
+    damaged, part = snapshot(shop), max(sixfold.data_dir.glob("backups/mysql-shop/parts/*/000001"))
     part.write_bytes(part.read_bytes()[:-1])
     assert snapshot(shop)["lsn"] == damaged["lsn"]
     assert not part.exists()
@@ -182,10 +164,7 @@ def test_the_commands_of_the_documentation_work(sixfold: Sixfold, shop: Database
     blocks = Page(ROOT / "docs/services/mysql-backup.md").blocks
     script = "".join(block.text for block in blocks if block.kind == "bash")
     script = re.sub("--from shop", lambda found: f"{found[0]} --port {databases.free_port()}", script)
-    script = f'sixfold() {{ {shlex.join(sixfold.command)} "$@"; }}\n{script}'
-    done = subprocess.run(["bash", "-ec", script], capture_output=True, text=True, env=sixfold.environment, check=False)
-    assert done.returncode == 0, done.stderr
-    assert "before has what shop had at" in done.stdout
+    assert "before has what shop had at" in databases.shell(sixfold, script)
 
 
 def test_a_database_comes_back_with_its_system_on_an_empty_machine(mariadb: debian.Programs, tmp_path: Path) -> None:

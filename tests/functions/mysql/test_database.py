@@ -8,18 +8,15 @@ import configparser
 import contextlib
 import itertools
 import os
-import shlex
 import signal
 import ssl
-import subprocess
-import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pymysql
 import pytest
 from tests.functions.mysql import databases
-from tests.functions.mysql.databases import Database
+from tests.functions.mysql.databases import WAITING, Database
 from tests.runtime.cli.commands import Sixfold, eventually
 from tests.support import brokers
 from tests.support.pages import ROOT, Page
@@ -30,7 +27,6 @@ from sixfold_functions.mysql.replication import protocol
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 THREE_COPIES = ("mysql.storage.shop.c", "mysql.storage.shop.a1")
-WAITING = "SELECT 1 FROM information_schema.processlist WHERE state LIKE 'Waiting for semi-sync ACK%'"
 TABLES = itertools.count()
 
 
@@ -43,29 +39,10 @@ def new_table(shop: Database) -> str:
 @contextlib.contextmanager
 def writing(shop: Database) -> Iterator[Callable[[], None]]:
     """Four clients insert rows. Yields a function that waits for more commits. At the end all servers have each one."""
-    table, acknowledged, numbers, done = new_table(shop), list[int](), itertools.count(), threading.Event()
-
-    def write() -> None:
-        while not done.is_set():
-            with contextlib.suppress(pymysql.MySQLError), shop.connect() as connection:
-                while not done.is_set():
-                    connection.cursor().execute(f"INSERT INTO {table} (id) VALUES ({(number := next(numbers))})")
-                    acknowledged.append(number)
-
-    def go_on() -> None:
-        count = len(acknowledged) + 50
-        eventually(lambda: len(acknowledged) > count, "commits go on")
-
-    with concurrent.futures.ThreadPoolExecutor() as pool:
-        clients = [pool.submit(write) for _ in range(4)]
-        try:
-            go_on()
-            yield go_on
-            go_on()
-        finally:
-            done.set()
-    for client in clients:
-        client.result()
+    table, acknowledged = new_table(shop), list[int]()
+    with databases.writing(shop.connect, table, acknowledged) as go_on:
+        yield go_on
+        go_on()
     found = [shop.run(f"SELECT id FROM {table} ORDER BY id", port=each["port"]) for each in shop.level().values()]
     assert set(acknowledged) <= {number for (number,) in found[0]}
     assert all(rows == found[0] for rows in found)
@@ -102,11 +79,8 @@ def test_clients_reach_primary_and_replica_with_verified_tls_and_can_read_their_
 
 def test_the_commands_of_the_documentation_work(shop: Database) -> None:
     script = "".join(block.text for block in Page(ROOT / "docs/services/mysql.md").blocks if block.kind == "bash")
-    script = f'sixfold() {{ {shlex.join(shop.sixfold.command)} "$@"; }}\n{script}'
     shop.level()
-    done = subprocess.run(["bash", "-ec", script], capture_output=True, text=True, env=shop.sixfold.environment)
-    assert done.returncode == 0, done.stderr
-    assert "6 of 6 copies answer" in done.stdout
+    assert "6 of 6 copies answer" in databases.shell(shop.sixfold, script)
     assert shop.run("SELECT cents FROM orders") == [(1250,)]
 
 
@@ -133,11 +107,8 @@ def test_large_transactions_arrive_whole_and_no_file_has_a_row_or_a_password(sho
     for each in shop.level().values():
         assert shop.run(f"SELECT SUM(LENGTH(body)) FROM {table}", port=each["port"]) == [(18_000_012,)]
     password = Path(shop.access["password_file"]).read_bytes()
-    for path in shop.sixfold.data_dir.rglob("*"):
-        with contextlib.suppress(FileNotFoundError):
-            content = path.read_bytes() if path.is_file() else b""
-            assert b"confidential" not in content, path
-            assert password not in content or path.name in ("password", "client.cnf"), path
+    assert not set(databases.files_with(b"confidential", shop.sixfold.data_dir))
+    assert set(databases.files_with(password, shop.sixfold.data_dir)) <= {"password", "client.cnf"}
 
 
 async def test_the_binlog_server_needs_tls_and_the_password(shop: Database) -> None:

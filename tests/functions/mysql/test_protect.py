@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import concurrent.futures
 import contextlib
-import itertools
 import json
 import os
 import pwd
-import shlex
 import shutil
 import subprocess
-import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pymysql
 import pytest
 from tests.functions.mysql import databases
+from tests.functions.mysql.databases import WAITING
 from tests.runtime.cli.commands import Sixfold, eventually
 from tests.support.pages import ROOT, Page
 
@@ -29,7 +27,6 @@ from sixfold_functions.mysql.replication.binlog import Gtid
 
 PAGE = Page(ROOT / "docs/services/mysql-protect.md")
 PASSWORD = 'a "secret" #1 \\n'
-WAITING = "SELECT 1 FROM information_schema.processlist WHERE state LIKE 'Waiting for semi-sync ACK%'"
 SCHEMA = (
     "CREATE DATABASE own",
     "CREATE TABLE own.t (id BIGINT PRIMARY KEY, body BLOB)",
@@ -50,12 +47,9 @@ class Plain:
     def __init__(self, programs: debian.Programs, folder: Path) -> None:
         self.programs, self.folder, self.port = programs, folder, int(databases.free_port())
         keys = Keys(os.urandom(32))
-        for name, text in {
-            "ca.pem": keys.ca_pem,
-            "own.pem": keys.server_pem([]),
-            "password": PASSWORD.encode(),
-        }.items():
-            (folder / name).write_bytes(text)
+        (folder / "ca.pem").write_bytes(keys.ca_pem)
+        (folder / "own.pem").write_bytes(keys.server_pem([]))
+        (folder / "password").write_text(PASSWORD)
         base, user = Path(programs.path("mariadbd")).resolve().parents[1], pwd.getpwuid(os.geteuid()).pw_name
         self.options = f"[mariadbd]\nbasedir={base}\ndatadir={folder}/data\nuser={user}\ninnodb_log_file_size=8M\n"
         self.options += f"port={self.port}\nbind_address=127.0.0.1\nsocket=own.sock\nskip_name_resolve\n"
@@ -110,31 +104,6 @@ def plain(mariadb: debian.Programs, tmp_path: Path) -> Iterator[Plain]:
     server = Plain(mariadb, tmp_path)
     yield server
     server.kill()
-
-
-@contextlib.contextmanager
-def writing(port: int, acknowledged: list[int]) -> Iterator[Callable[[], None]]:
-    """Four clients insert rows. Yields a function that waits for more commits."""
-    numbers, done = itertools.count(max(acknowledged, default=0) + 1000), threading.Event()
-
-    def write() -> None:
-        while not done.wait(0.02):
-            with contextlib.suppress(pymysql.MySQLError), connect(port) as connection:
-                while not done.wait(0.02):
-                    connection.cursor().execute(f"INSERT INTO own.t (id) VALUES ({(number := next(numbers))})")
-                    acknowledged.append(number)
-
-    def go_on() -> None:
-        count = len(acknowledged) + 20
-        eventually(lambda: len(acknowledged) > count, "commits go on")
-
-    with concurrent.futures.ThreadPoolExecutor() as pool:
-        for _ in range(4):
-            pool.submit(write)
-        try:
-            yield go_on
-        finally:
-            done.set()
 
 
 def wait_for(sixfold: Sixfold, name: str, problem: str) -> None:
@@ -248,15 +217,9 @@ def test_no_acknowledged_commit_is_lost_with_the_server(sixfold: Sixfold, plain:
     def lsns() -> list[int]:
         return [each["complete_lsn"] for each in sixfold.json("mysql", "status", "own")["volume"]["copies"]]
 
-    with writing(plain.port, acknowledged) as go_on:
-        go_on()
+    with databases.writing(lambda: connect(plain.port), "own.t", acknowledged, pause_s=0.02) as go_on:
         script = block("sh").replace("db.example.com", plain.address)
-        script = f'sixfold() {{ {shlex.join(sixfold.command)} "$@"; }}\n{script}'
-        done = subprocess.run(
-            ["bash", "-ec", script], capture_output=True, text=True, env=sixfold.environment, cwd=plain.folder
-        )
-        assert done.returncode == 0, done.stderr
-        assert "its commits wait while Sixfold is down" in done.stdout
+        assert "its commits wait while Sixfold is down" in databases.shell(sixfold, script, plain.folder)
         assert "delete that first" in sixfold.bad(*plain.words, "--name", "second", code=2)
         plain.run("GRANT SELECT ON mysql.* TO app")
         own.signal(recorder_process())
@@ -286,8 +249,7 @@ def test_no_acknowledged_commit_is_lost_with_the_server(sixfold: Sixfold, plain:
     assert "NOT PROTECTED" in sixfold.good("mysql", "list")
     sixfold.good(*plain.words)  # without TLS now, so the recorders start again
 
-    with writing(plain.port, acknowledged) as go_on:
-        go_on()
+    with databases.writing(lambda: connect(plain.port), "own.t", acknowledged, pause_s=0.02):
         plain.kill()
     shutil.rmtree(plain.folder / "data")
     wait_for(sixfold, "own", "nothing is recorded")
@@ -295,11 +257,8 @@ def test_no_acknowledged_commit_is_lost_with_the_server(sixfold: Sixfold, plain:
     with connect(clone["port"]) as connection, connection.cursor() as cursor:
         cursor.execute("SELECT id FROM own.t WHERE own.twice(2) = 4 AND EXISTS (SELECT 1 FROM mysql.db)")
         assert set(acknowledged) <= {number for (number,) in cursor}
-    for path in sixfold.data_dir.rglob("*"):
-        with contextlib.suppress(FileNotFoundError):
-            content = path.read_bytes() if path.is_file() else b""
-            assert b"confidential" not in content, path
-            assert PASSWORD.encode() not in content, path
+    for secret in (b"confidential", PASSWORD.encode()):
+        assert not set(databases.files_with(secret, sixfold.data_dir))
     assert "--force" in sixfold.bad("mysql", "delete", "own", "--yes", code=1)
     sixfold.good("mysql", "delete", "own", "--yes", "--force")
     sixfold.good("mysql", "delete", "rescued", "--yes")

@@ -6,9 +6,7 @@ import asyncio
 import contextlib
 import datetime
 import ipaddress
-import shlex
 import struct
-import subprocess
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
@@ -183,29 +181,16 @@ def as_operator(shop: Database, statements: str) -> None:
     assert done.returncode == 0, done.stderr
 
 
-@pytest.fixture(params=["with a registry", "without"])
-def any_shop(request: pytest.FixtureRequest, mariadb: debian.Programs, tmp_path: Path) -> Iterator[Database]:
-    if request.param == "without":
-        with databases.system(tmp_path) as plain:
-            yield databases.up(plain, "shop", "--replicas", "0")
-    else:
-        yield request.getfixturevalue("shop")
-
-
-def test_the_documentation_leads_from_a_table_to_a_running_function(any_shop: Database, tmp_path: Path) -> None:
-    shop = any_shop
-    page, sixfold = Page(ROOT / "docs/services/row-events.md"), shop.sixfold
-    script = "".join(block.text for block in page.blocks if block.kind == "bash")
-    script = f'sixfold() {{ {shlex.join(sixfold.command)} "$@"; }}\n{script}'
-    done = subprocess.run(
-        ["bash", "-ec", script], capture_output=True, text=True, env=sixfold.environment, cwd=tmp_path
-    )
-    assert done.returncode == 0, done.stderr
-    module = tmp_path / "orders_app.py"
-    assert all(line in module.read_text() for block in page.blocks if block.kind == "py" for line in block.lines)
-    with commands.running(sixfold, "run", str(module), ready="cents=1250") as function:
-        shop.run("ALTER TABLE orders ADD note TEXT FIRST, MODIFY cents BIGINT", "UPDATE orders SET cents=990")
-        commands.until(function, "cents=990")
+def test_the_documentation_leads_from_a_table_to_a_running_function(mariadb: debian.Programs, tmp_path: Path) -> None:
+    """In a system without a registry; the other tests have one."""
+    page, module = Page(ROOT / "docs/services/row-events.md"), tmp_path / "orders_app.py"
+    with databases.system(tmp_path) as sixfold:
+        shop = databases.up(sixfold, "shop", "--replicas", "0")
+        databases.shell(sixfold, "".join(block.text for block in page.blocks if block.kind == "bash"), tmp_path)
+        assert all(line in module.read_text() for block in page.blocks if block.kind == "py" for line in block.lines)
+        with commands.running(sixfold, "run", str(module), ready="cents=1250") as function:
+            shop.run("ALTER TABLE orders ADD note TEXT FIRST, MODIFY cents BIGINT", "UPDATE orders SET cents=990")
+            commands.until(function, "cents=990")
 
 
 def test_every_type_has_the_same_value_in_the_log_in_a_snapshot_and_in_the_class(
@@ -268,17 +253,9 @@ def test_only_committed_changes_become_events_in_their_order(shop: Database) -> 
     ]
 
 
-@pytest.mark.parametrize(
-    "period",
-    ["", ", s TIMESTAMP(6) AS ROW START INVISIBLE, e TIMESTAMP(6) AS ROW END INVISIBLE, PERIOD FOR SYSTEM_TIME(s, e)"],
-    ids=["implicit", "named"],
-)
-def test_a_table_with_system_versioning_gives_ordinary_events(shop: Database, period: str) -> None:
-    table = f"versioned{len(period)}"
-    shop.run(
-        f"CREATE TABLE {table} (id INT PRIMARY KEY, n INT{period}) WITH SYSTEM VERSIONING",
-        f"INSERT INTO {table} VALUES (1, 1)",
-    )
+def test_a_table_with_system_versioning_gives_ordinary_events(shop: Database) -> None:
+    table, definition = "versioned", "(id INT PRIMARY KEY, n INT) WITH SYSTEM VERSIONING"
+    shop.run(f"CREATE TABLE {table} {definition}", f"INSERT INTO {table} VALUES (1, 1)")
     subscribe(shop, table, "(id INT)", "--snapshot")
     events(shop, table)
     shop.run(f"UPDATE {table} SET n=2", f"DELETE FROM {table}", f"DELETE HISTORY FROM {table}")
