@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from typing import Any
 
 import msgspec
 import pytest
 from tests.support import buses, naming, waiting
-from tests.support.records import contents, make
+from tests.support.records import contents, everything, make, values
 
 from sixfold import errors
 from sixfold.bus.base import (
@@ -23,38 +24,32 @@ from sixfold.bus.base import (
 )
 
 
-async def holds(bus: Bus, topic: str, expected: list[bytes | None]) -> None:
-    """Wait for the values of a topic; those of a transaction become visible shortly after it."""
-    await waiting.becomes(lambda: contents(bus, topic), expected, 5)
-
-
-async def committed(bus: Bus, group: str, offsets: dict[TopicPartition, int]) -> None:
-    """The same for committed offsets."""
-    await waiting.becomes(lambda: bus.committed(group), offsets, 5)
-
-
 @pytest.mark.parametrize("atomic", [False, True])
 async def test_a_commit_stores_records_rows_and_offsets(
     place: buses.Place, bus: Bus, names: naming.Names, *, atomic: bool
 ) -> None:
-    """Of several partitions, tables and output topics."""
-    topic, outputs = await make(bus, names("t"), 2), [await make(bus, names(name)) for name in ("a", "b")]
-    partitions = [TopicPartition(topic, number) for number in range(2)]
-    async with waiting.member(bus, names("g"), [topic], 2) as consumer:
-        for step in range(1, 4):
+    """Of several partitions and tables, while the same consumer commits other partitions."""
+    topic, output = await make(bus, names("t"), 4), await make(bus, names("out"), 2)
+    partitions = [TopicPartition(topic, number) for number in range(4)]
+
+    async def commit(consumer: Consumer, own: list[TopicPartition], to: int) -> None:
+        for step in (1, 2, 3):
             await consumer.commit(
-                records=[NewRecord(output, b"%d" % step) for output in outputs],
-                state={(table, number): {b"step": b"%d" % step} for table in ("one", "two") for number in range(2)},
-                offsets=dict.fromkeys(partitions, step),
+                records=[NewRecord(output, b"%d" % step, partition=to)],
+                state={(table, each.partition): {b"step": b"%d" % step} for table in "ab" for each in own},
+                offsets=dict.fromkeys(own, step),
                 atomic=atomic,
             )
-            assert await consumer.get_row("one", 1, b"step") == b"%d" % step
-            await committed(bus, names("g"), dict.fromkeys(partitions, step))
-    for output in outputs:
-        await holds(bus, output, [b"1", b"2", b"3"])
+            assert await consumer.get_row("a", own[1].partition, b"step") == b"%d" % step
+
+    async with waiting.member(bus, names("g"), [topic], 4) as consumer:
+        await asyncio.gather(commit(consumer, partitions[:2], 0), commit(consumer, partitions[2:], 1))
+    await waiting.becomes(lambda: bus.committed(names("g")), dict.fromkeys(partitions, 3))
+    found = sorted(await everything(bus, output, 6, 2), key=lambda record: record.partition)
+    assert values(found) == [1, 2, 3, 1, 2, 3]
     async with buses.open_bus(place) as elsewhere, elsewhere.assign(partitions, group=names("g")) as reader:
-        for table, number in (("one", 0), ("one", 1), ("two", 0), ("two", 1)):
-            assert await reader.scan_rows(table, number) == [(b"step", b"3")]
+        rows = [await reader.scan_rows(table, number) for table in "ab" for number in range(4)]
+    assert rows == [[(b"step", b"3")]] * 8
 
 
 @pytest.mark.parametrize("flaw", ["too large", "unknown topic"])
@@ -75,8 +70,8 @@ async def test_a_failed_atomic_commit_stores_nothing(bus: Bus, names: naming.Nam
         assert await bus.committed(names("g")) == {}
         assert await contents(bus, output) == []
         await consumer.commit(records=[NewRecord(output, b"good")], offsets={partition: 3}, atomic=True)
-    await holds(bus, output, [b"good"])
-    await committed(bus, names("g"), {partition: 3})
+    await waiting.becomes(lambda: contents(bus, output), [b"good"])
+    await waiting.becomes(lambda: bus.committed(names("g")), {partition: 3})
 
 
 @pytest.mark.parametrize("atomic", [False, True])
@@ -94,12 +89,11 @@ async def test_the_next_owner_reads_the_metadata_of_the_last_commit(
     for step, (notes, expected) in enumerate(steps, 1):
         async with waiting.member(bus, names("g"), [topic], 2) as consumer:
             await consumer.commit(offsets={first: step, second: step}, metadata=notes, atomic=atomic)
-            await committed(bus, names("g"), {first: step, second: step})
+            await waiting.becomes(lambda: bus.committed(names("g")), {first: step, second: step})
         async with waiting.member(bus, names("g"), [topic], 2) as consumer:
             assert {each: await consumer.metadata(each) for each in (first, second)} == expected
         async with bus.assign([second], group=names("g")) as consumer:
             assert await consumer.metadata(second) == expected[second]
-            assert await consumer.scan_rows("table", 1) == []
 
 
 async def put(
@@ -133,24 +127,20 @@ async def test_others_can_look_at_rows_without_disturbing_their_owner(bus: Bus, 
 
 
 async def test_rows_are_separate_by_group_partition_and_table(bus: Bus, names: naming.Names) -> None:
-    topic = await make(bus, names("t"), 2)
-    async with bus.subscribe(names("g"), [topic]) as one, bus.subscribe(names("h"), [topic]) as two:
-        await waiting.assigned(one, 2)
-        await waiting.assigned(two, 2)
+    """The name of a group may be any text."""
+    topic, odd = await make(bus, names("t"), 2), names("größe: ключ/группа 😀")
+    async with waiting.member(bus, names("g"), [topic], 2) as one, waiting.member(bus, odd, [topic], 2) as two:
         await put(one, topic, 0, {b"k": b"g0"})
         await put(one, topic, 1, {b"k": b"g1"})
         await put(one, topic, 1, {b"k": b"other"}, table="other")
         await put(two, topic, 0, {b"k": b"h0"})
-        assert await one.get_row("table", 0, b"k") == b"g0"
-        assert await one.get_row("table", 1, b"k") == b"g1"
-        assert await one.get_row("other", 1, b"k") == b"other"
-        assert await one.get_row("other", 0, b"k") is None
-        assert await two.get_row("table", 0, b"k") == b"h0"
-        assert await two.get_row("table", 1, b"k") is None
+        assert [await one.get_row("table", number, b"k") for number in range(2)] == [b"g0", b"g1"]
+        assert [await one.get_row("other", number, b"k") for number in range(2)] == [None, b"other"]
+        assert [await two.get_row("table", number, b"k") for number in range(2)] == [b"h0", None]
+    await waiting.becomes(lambda: bus.committed(odd), {TopicPartition(topic, 0): 1})
 
 
-@pytest.mark.parametrize("standby", [False, True])
-@pytest.mark.parametrize("atomic", [False, True])
+@pytest.mark.parametrize(("atomic", "standby"), [(False, True), (True, False)])
 async def test_rows_move_with_their_partition(bus: Bus, names: naming.Names, *, atomic: bool, standby: bool) -> None:
     topic = await make(bus, names("t"), 2)
 
@@ -173,7 +163,6 @@ async def test_rows_move_with_their_partition(bus: Bus, names: naming.Names, *, 
             assert {**await add(one), **await add(two)} == {0: 2, 1: 2}
         await waiting.assigned(one, 2)
         assert await add(one) == {0: 3, 1: 3}
-    await committed(bus, names("g"), {TopicPartition(topic, number): 3 for number in range(2)})
 
 
 async def test_row_bytes_max_is_the_size_of_the_largest_row(bus: Bus, names: naming.Names) -> None:

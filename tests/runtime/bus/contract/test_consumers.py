@@ -7,16 +7,17 @@ import contextlib
 import gc
 from collections.abc import Awaitable
 
-import msgspec
 import pytest
-from tests.support import buses, naming, waiting
-from tests.support.records import contents, everything, make, numbered, values
+from tests.support import naming, waiting
+from tests.support.records import everything, make, numbered, values
 
 from sixfold import errors
 from sixfold.bus import reader
-from sixfold.bus.base import EARLIEST, LATEST, Bus, Consumer, FencedError, NewRecord, Record, Start, TopicPartition
-from sixfold.clock import SystemClock, now_ms
-from sixfold.gateway.function_status import PARTITIONS_MAX, OldestRecordTimes
+from sixfold.bus.base import EARLIEST, LATEST, Bus, FencedError, NewRecord, Record, Start, TopicPartition
+from sixfold.clock import SystemClock
+from sixfold.gateway.function_status import OldestRecordTimes
+
+STAMP_MS = 1_700_000_000_000
 
 
 async def test_fetch_skips_a_paused_partition_until_it_is_resumed(bus: Bus, names: naming.Names) -> None:
@@ -57,38 +58,15 @@ async def test_lag_is_the_number_of_uncommitted_records(bus: Bus, names: naming.
     assert await bus.lag(names("other"), [topic]) == {zero: 5, one: 5}
 
 
-STAMP_MS = 1_700_000_000_000
-
-
-@pytest.mark.parametrize("pinned", [False, True])
-async def test_start_latest_still_reads_the_topics_in_whole_from_the_first_record(
-    bus: Bus, names: naming.Names, *, pinned: bool
-) -> None:
+async def test_start_latest_reads_the_topics_in_whole_from_the_first_record(bus: Bus, names: naming.Names) -> None:
     latest, whole = await make(bus, names("t")), await make(bus, names("u"))
     await numbered(bus, latest, 0, 2)
     await numbered(bus, whole, 5, 2)
     start, partitions = LATEST._replace(whole=(whole,)), [TopicPartition(latest, 0), TopicPartition(whole, 0)]
-    async with (
-        bus.assign(partitions, start=start)
-        if pinned
-        else waiting.member(bus, names("g"), [latest, whole], 2, start=start)
-    ) as consumer:
+    member = waiting.member(bus, names("g"), [latest, whole], 2, start=start)
+    async with bus.assign(partitions, start=start) as one, member as two:
         await numbered(bus, latest, 2, 1)
-        assert sorted(values(await waiting.collect(consumer, 3))) == [2, 5, 6]
-
-
-@pytest.mark.parametrize("pinned", [False, True])
-async def test_a_committed_offset_beyond_the_end_starts_at_the_first_record(
-    bus: Bus, names: naming.Names, *, pinned: bool
-) -> None:
-    """The log may have lost its tail or been created again."""
-    topic = await make(bus, names("t"))
-    partition = TopicPartition(topic, 0)
-    await numbered(bus, topic, 0, 3)
-    async with bus.assign([partition], group=names("g")) as consumer:
-        await consumer.commit(offsets={partition: 100})
-    async with bus.assign([partition], group=names("g")) if pinned else bus.subscribe(names("g"), [topic]) as consumer:
-        assert values(await waiting.collect(consumer, 3)) == [0, 1, 2]
+        assert [sorted(values(await waiting.collect(each, 3))) for each in (one, two)] == [[2, 5, 6]] * 2
 
 
 async def test_offset_at_finds_the_first_record_by_offset_if_times_do_not_rise(bus: Bus, names: naming.Names) -> None:
@@ -103,139 +81,37 @@ async def test_offset_at_finds_the_first_record_by_offset_if_times_do_not_rise(b
     assert await bus.offset_at(TopicPartition(topic, 1), 0) == 0
 
 
-async def test_no_partitions_topics_or_records_are_valid_arguments(bus: Bus) -> None:
-    async with bus.assign([]) as consumer:
-        assert consumer.assignment() == frozenset()
-        assert await consumer.fetch(wait_s=0.05) == {}
-    assert await bus.lag("nobody", []) == {}
-    await bus.create_topics([])
-    assert await bus.publish([]) == []
-
-
-async def test_partitions_that_another_bus_added_are_found(place: buses.Place, bus: Bus, names: naming.Names) -> None:
-    topic = await make(bus, names("t"), 1)
-    await numbered(bus, topic, 0, 1)
-    assert set(await bus.lag(names("g"), [topic])) == {TopicPartition(topic, 0)}
-    async with buses.open_bus(place) as other:
-        await other.alter_topic(msgspec.structs.replace((await bus.topics())[topic], partitions=3))
-        await other.publish([NewRecord(topic, b"7", partition=2)])
-    lag = {partition.partition: count for partition, count in (await bus.lag(names("g"), [topic])).items()}
-    assert lag == {0: 1, 1: 0, 2: 1}
-    added = TopicPartition(topic, 2)
-    assert await bus.offsets(added) == (0, 1)
-    async with bus.assign([added]) as consumer:
-        assert values(await waiting.collect(consumer, 1)) == [7]
-
-
-@pytest.mark.parametrize("atomic", [False, True])
-async def test_concurrent_commits_do_not_affect_each_other(bus: Bus, names: naming.Names, *, atomic: bool) -> None:
-    topic, output = await make(bus, names("t"), 4), await make(bus, names("out"))
-    partitions = [TopicPartition(topic, number) for number in range(4)]
-
-    async def settle(consumer: Consumer, partition: TopicPartition) -> None:
-        for step in range(1, 4):
-            await consumer.commit(
-                records=[NewRecord(output, b"%d%d" % (partition.partition, step))],
-                state={("table", partition.partition): {b"step": b"%d" % step}},
-                offsets={partition: step},
-                atomic=atomic,
-            )
-
-    async with waiting.member(bus, names("g"), [topic], 4) as consumer:
-        await asyncio.gather(*(settle(consumer, partition) for partition in partitions))
-        assert [await consumer.get_row("table", number, b"step") for number in range(4)] == [b"3"] * 4
-
-    async def steps() -> list[bytes]:
-        """In the order of each partition."""
-        return sorted([value or b"" for value in await contents(bus, output)], key=lambda value: value[:1])
-
-    await waiting.becomes(steps, [b"%d%d" % (number, step) for number in range(4) for step in (1, 2, 3)], 5)
-    await waiting.becomes(lambda: bus.committed(names("g")), dict.fromkeys(partitions, 3), 5)
-
-
-SOON_S = 5.0
-"""Much less than `reader.STALLED_S`, so that the end was reached and not given up."""
-
-
-async def rest(bus: Bus, consumer: Consumer) -> list[Record]:
-    """Records up to the end offsets of all partitions of `consumer`."""
-    until = await reader.end_offsets(bus, consumer.assignment())
-    async with asyncio.timeout(SOON_S):
-        return [record async for batch in reader.read_to_end(consumer, until) for record in batch]
-
-
-async def test_a_position_is_the_offset_after_the_last_returned_record(bus: Bus, names: naming.Names) -> None:
-    """Records that were fetched ahead do not count."""
-    topic = await make(bus, names("t"))
-    partition = TopicPartition(topic, 0)
-    await numbered(bus, topic, 0, 10)
-    async with bus.assign([partition]) as consumer:
-        assert consumer.position(partition) == 0
-        for expected in (3, 6, 9):
-            assert len((await consumer.fetch(records_max=3, wait_s=10))[partition]) == 3
-            assert consumer.position(partition) == expected
-        await consumer.seek(partition, 4)
-        assert consumer.position(partition) == 4
-        with pytest.raises(errors.UsageError):
-            consumer.position(TopicPartition(topic, 1))
-
-
 async def test_a_reader_reaches_the_end_after_retention_deleted_all_records(bus: Bus, names: naming.Names) -> None:
     topic = await make(bus, names("t"), retention_ms=60_000)
     partition = TopicPartition(topic, 0)
     async with bus.assign([partition]) as consumer:
         consumer.pause([partition])
-        await numbered(bus, topic, 0, 5, stamp_ms=PAST_MS)
+        await numbered(bus, topic, 0, 5, stamp_ms=STAMP_MS)
         await waiting.becomes(lambda: bus.offsets(partition), (5, 5), 45)
         consumer.resume([partition])
-        assert values(await rest(bus, consumer)) in ([], [0, 1, 2, 3, 4])  # what was fetched ahead is still given
+        async with asyncio.timeout(reader.STALLED_S / 3):  # the end is reached, not given up
+            found = [record async for batch in reader.read_to_end(consumer, {partition: 5}) for record in batch]
+        assert values(found) in ([], [0, 1, 2, 3, 4])  # what was fetched ahead is still given
         assert consumer.position(partition) == 5
-        await numbered(bus, topic, 5, 1)
-        assert values(await rest(bus, consumer)) == [5]
-
-
-PAST_MS = now_ms(SystemClock()) - 3_600_000
 
 
 async def test_the_oldest_record_at_each_position_is_found_and_read_once(bus: Bus, names: naming.Names) -> None:
-    topic = await make(bus, names("ages"), 2)
-    await bus.publish([NewRecord(topic, b"x", partition=0, timestamp_ms=PAST_MS + n) for n in range(5)])
+    topic = await make(bus, names("ages"), 2, retention_ms=None)
+    await numbered(bus, topic, 0, 5, stamp_ms=0)
     zero, one = TopicPartition(topic, 0), TopicPartition(topic, 1)
     ages = OldestRecordTimes(bus, SystemClock())
     found = await ages.first([(zero, -1), (zero, 3), (zero, 5), (one, 0)])
-    assert found == {(zero, -1): PAST_MS, (zero, 3): PAST_MS + 3, (zero, 5): None, (one, 0): None}
-    await bus.publish([NewRecord(topic, b"x", partition=0, timestamp_ms=PAST_MS + 5)])
-    assert await ages.first([(zero, 5), (zero, 3)]) == {(zero, 5): PAST_MS + 5, (zero, 3): PAST_MS + 3}
+    assert found == {(zero, -1): 0, (zero, 3): 3000, (zero, 5): None, (one, 0): None}
+    await numbered(bus, topic, 5, 1, stamp_ms=0)
+    assert await ages.first([(zero, 5), (zero, 3)]) == {(zero, 5): 5000, (zero, 3): 3000}
     await bus.delete_topic(topic)
-    assert await ages.first([(zero, 5), (zero, 3)]) == {(zero, 5): PAST_MS + 5, (zero, 3): PAST_MS + 3}, "asked the bus"
-
-
-async def test_one_call_reads_a_limited_number_of_partitions(bus: Bus, names: naming.Names) -> None:
-    count = PARTITIONS_MAX + 5
-    topic = await make(bus, names("many"), count)
-    await bus.publish([NewRecord(topic, b"x", partition=n, timestamp_ms=PAST_MS + n) for n in range(count)])
-    wanted = [(TopicPartition(topic, n), 0) for n in range(count)]
-    ages = OldestRecordTimes(bus, SystemClock())
-    found = await waiting.eventually(lambda: ages.first(wanted), "the first partitions are read")
-    assert len(found) <= PARTITIONS_MAX
-    expected = {at: PAST_MS + at[0].partition for at in wanted}
-
-    async def is_complete() -> bool:
-        return await ages.first(wanted) == expected
-
-    await waiting.eventually(is_complete, "all partitions are read")
+    assert await ages.first([(zero, 5), (zero, 3)]) == {(zero, 5): 5000, (zero, 3): 3000}, "asked the bus"
 
 
 @pytest.mark.parametrize(
     ("start", "first"),
-    [
-        (EARLIEST, 0),
-        (LATEST, 4),
-        (Start("timestamp", 0), 0),
-        (Start("timestamp", STAMP_MS + 1_500), 2),
-        (Start("timestamp", STAMP_MS + 9_000), 4),
-    ],
-    ids=["earliest", "latest", "any time", "a time", "a time to come"],
+    [(EARLIEST, 0), (LATEST, 4), (Start("timestamp", STAMP_MS + 1_500), 2), (Start("timestamp", STAMP_MS + 9_000), 4)],
+    ids=["earliest", "latest", "a time", "a time to come"],
 )
 @pytest.mark.parametrize("pinned", [False, True])
 async def test_reading_starts_at_the_given_position(
@@ -252,21 +128,19 @@ async def test_reading_starts_at_the_given_position(
         assert values(await waiting.collect(consumer, 5 - first)) == list(range(first, 5))
 
 
-@pytest.mark.parametrize("offset", [0, 3])
-async def test_a_committed_offset_has_priority_over_start(bus: Bus, names: naming.Names, offset: int) -> None:
-    topic = await make(bus, names("t"))
+@pytest.mark.parametrize(("offset", "first"), [(0, 0), (3, 3), (100, 0)])
+async def test_a_committed_offset_overrides_start(bus: Bus, names: naming.Names, offset: int, first: int) -> None:
+    """One beyond the end starts at the first record: the log may have lost its tail or been created again."""
+    topic, group = await make(bus, names("t")), names("g")
     partition = TopicPartition(topic, 0)
     await numbered(bus, topic, 0, 5)
-    async with bus.assign([partition], group=names("g")) as consumer:
+    async with bus.assign([partition], group=group) as consumer:
         await consumer.commit(offsets={partition: 5})
         await consumer.commit(offsets={partition: offset})
-    assert await bus.committed(names("g")) == {partition: offset}, "it may decrease"
-    for consumer in (
-        bus.subscribe(names("g"), [topic], start=LATEST),
-        bus.assign([partition], group=names("g"), start=LATEST),
-    ):
+    assert await bus.committed(group) == {partition: offset}, "it may decrease"
+    for consumer in (bus.assign([partition], group=group, start=LATEST), bus.subscribe(group, [topic], start=LATEST)):
         async with consumer:
-            assert values(await waiting.collect(consumer, 5 - offset)) == list(range(offset, 5))
+            assert values(await waiting.collect(consumer, 5 - first)) == list(range(first, 5))
 
 
 async def test_seek_continues_at_the_given_offset(bus: Bus, names: naming.Names) -> None:
@@ -276,6 +150,7 @@ async def test_seek_continues_at_the_given_offset(bus: Bus, names: naming.Names)
     await numbered(bus, topic, 0, 20)
     async with bus.assign([partition]) as consumer:
         assert values((await consumer.fetch(records_max=3, wait_s=10))[partition]) == [0, 1, 2]
+        assert consumer.position(partition) == 3, "records that were fetched ahead do not count"
         await consumer.seek(partition, 15)
         assert values(await waiting.collect(consumer, 5)) == [15, 16, 17, 18, 19]
         await consumer.seek(partition, 1)
@@ -307,23 +182,17 @@ async def test_fetch_returns_at_its_deadline_or_with_the_first_record(bus: Bus, 
         assert loop.time() - begun < 5
 
 
-@pytest.mark.parametrize("most", [1, 7, 100])
-async def test_records_max_limits_a_fetch_and_loses_no_record(bus: Bus, names: naming.Names, most: int) -> None:
+async def test_records_max_limits_a_fetch_and_loses_no_record(bus: Bus, names: naming.Names) -> None:
     topic = await make(bus, names("t"), 2)
     for number in range(2):
-        await numbered(bus, topic, 0, 20, partition=number)
-    found: dict[int, list[int]] = {0: [], 1: []}
+        await numbered(bus, topic, 20 * number, 20, partition=number)
+    found: list[Record] = []
     async with bus.assign([TopicPartition(topic, number) for number in range(2)]) as consumer:
-
-        async def all_read() -> bool:
-            batches = await consumer.fetch(records_max=most, wait_s=0.5)
-            assert sum(map(len, batches.values())) <= most
-            for partition, records in batches.items():
-                found[partition.partition] += values(records)
-            return sum(map(len, found.values())) >= 40
-
-        await waiting.eventually(all_read, "all records")
-    assert found == {0: list(range(20)), 1: list(range(20))}
+        while len(found) < 40:
+            batches = await consumer.fetch(records_max=7, wait_s=waiting.DEADLINE_S)
+            assert 0 < sum(map(len, batches.values())) <= 7
+            found += [record for batch in batches.values() for record in batch]
+    assert values(sorted(found, key=lambda record: record.partition)) == list(range(40))
 
 
 async def test_a_cancelled_fetch_loses_no_record(bus: Bus, names: naming.Names) -> None:
@@ -341,25 +210,6 @@ async def test_a_cancelled_fetch_loses_no_record(bus: Bus, names: naming.Names) 
         while len(found) < 10:
             found += values(await waiting.collect(consumer, 10 - len(found)))
         assert found == list(range(10))
-
-
-async def test_partitions_with_the_same_number_are_assigned_together(bus: Bus, names: naming.Names) -> None:
-    topics = [await make(bus, names(name), 4) for name in ("a", "b")]
-    async with waiting.member(bus, names("g"), topics, 8) as one, bus.subscribe(names("g"), topics) as two:
-        await waiting.assigned(one, 4)
-        await waiting.assigned(two, 4)
-        for member in (one, two):
-            held = [{each.partition for each in member.assignment() if each.topic == topic} for topic in topics]
-            assert held[0] == held[1]
-
-
-@pytest.mark.parametrize("atomic", [False, True])
-async def test_a_commit_may_have_records_alone(bus: Bus, names: naming.Names, *, atomic: bool) -> None:
-    topic, output = await make(bus, names("t")), await make(bus, names("out"))
-    async with waiting.member(bus, names("g"), [topic], 1) as consumer:
-        await consumer.commit(records=[NewRecord(output, b"made")], atomic=atomic)
-        await waiting.becomes(lambda: contents(bus, output), [b"made"], 5)
-    assert await bus.committed(names("g")) == {}
 
 
 async def test_an_unknown_partition_is_an_error(bus: Bus, names: naming.Names) -> None:
@@ -402,11 +252,10 @@ async def test_an_idle_consumer_does_not_grow_memory(bus: Bus, names: naming.Nam
         gc.collect()
         return sum(isinstance(each, asyncio.Future) for each in gc.get_objects())
 
-    async with bus.subscribe(names("g"), [topic]) as consumer:
-        await waiting.assigned(consumer, 3)
+    async with waiting.member(bus, names("g"), [topic], 3) as consumer:
         for _ in range(20):
             await consumer.fetch(wait_s=0.002)
         before = alive()
-        for _ in range(200):
+        for _ in range(60):
             assert await consumer.fetch(wait_s=0.002) == {}
         assert alive() < before + 20

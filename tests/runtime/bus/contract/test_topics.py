@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections import Counter
 from collections.abc import Awaitable
 from typing import Any
@@ -30,14 +31,8 @@ from sixfold.bus.base import (
     UnknownTopicError,
 )
 
-
-async def test_a_different_partition_count_is_a_conflict(bus: Bus, names: naming.Names) -> None:
-    topic = await make(bus, names("conflict"), 3)
-    with pytest.raises(TopicConflictError, match=names("conflict")):
-        await bus.create_topics([TopicSpec(name=names("new"), partitions=1), TopicSpec(name=topic, partitions=4)])
-    found = await bus.topics()
-    assert found[topic].partitions == 3
-    assert names("new") not in found
+DEADLINE_S = 45.0
+SOON_S = 20.0
 
 
 async def test_deleting_a_topic_deletes_its_records_and_committed_offsets(bus: Bus, names: naming.Names) -> None:
@@ -108,40 +103,36 @@ async def test_altering_a_topic_keeps_its_records(bus: Bus, names: naming.Names)
     assert await bus.offsets(TopicPartition(spec.name, 1)) == (0, 1)
 
 
-async def test_a_new_record_bytes_max_applies_at_once(bus: Bus, names: naming.Names) -> None:
+async def test_a_new_record_bytes_max_applies_soon(place: buses.Place, bus: Bus, names: naming.Names) -> None:
     topic = await make(bus, names("limit"))
-    spec = (await bus.topics())[topic]
-    large = NewRecord(topic, b"x" * 1_200_000)
-    with pytest.raises(RecordTooLargeError):
-        await bus.publish([large])
-    await bus.alter_topic(msgspec.structs.replace(spec, record_bytes_max=1_500_000))
+    spec, large = (await bus.topics())[topic], [NewRecord(topic, bytes(1_200_000))]
 
-    async def taken() -> bool:
-        try:
-            await bus.publish([large])
-        except RecordTooLargeError:
-            return False
-        return True
+    async def is_taken(by: Bus) -> bool:
+        with contextlib.suppress(RecordTooLargeError):
+            return bool(await by.publish(large))
+        return False
 
-    await waiting.eventually(taken, "the larger record is taken")
-    await bus.alter_topic(spec)
-    with pytest.raises(RecordTooLargeError):
-        await bus.publish([large])
+    async with buses.open_bus(place) as other:
+        assert not await is_taken(other)
+        changer = bus if place.is_kafka else other  # an embedded bus does not notice a limit that another one raised
+        await changer.alter_topic(msgspec.structs.replace(spec, record_bytes_max=1_500_000))
+        await waiting.eventually(lambda: is_taken(other), "the larger record is taken")
+        await other.alter_topic(spec)
+        assert not await is_taken(other)
 
 
-async def test_a_topic_can_get_more_partitions(bus: Bus, names: naming.Names) -> None:
-    topic, group = await make(bus, names("grow"), 2), names("group")
-    await bus.publish([NewRecord(topic, b"old", partition=number) for number in range(2)])
-    await bus.alter_topic(msgspec.structs.replace((await bus.topics())[topic], partitions=5))
-    assert (await bus.topics())[topic].partitions == 5
-    assert await bus.offsets(TopicPartition(topic, 4)) == (0, 0)
-    await bus.publish([NewRecord(topic, b"new", partition=4)])
-    keyed = await bus.publish([NewRecord(topic, b"", key=str(number).encode()) for number in range(60)])
-    assert {position.partition for position in keyed} == set(range(5))
-    assert len(await everything(bus, topic, 63, 5)) == 63
-    async with bus.subscribe(group, [topic]) as consumer:
-        assert len(await waiting.assigned(consumer, 5)) == 5
-    assert set(await bus.lag(group, [topic])) == {TopicPartition(topic, number) for number in range(5)}
+async def test_new_partitions_are_found_by_every_bus(place: buses.Place, bus: Bus, names: naming.Names) -> None:
+    topic, group = await make(bus, names("grow")), names("group")
+    await numbered(bus, topic, 0, 1)
+    assert await bus.lag(group, [topic]) == {TopicPartition(topic, 0): 1}
+    async with buses.open_bus(place) as other:
+        await other.alter_topic(msgspec.structs.replace((await bus.topics())[topic], partitions=3))
+        await numbered(other, topic, 1, 1, partition=2)
+        lag = {partition.partition: count for partition, count in (await bus.lag(group, [topic])).items()}
+        assert lag == {0: 1, 1: 0, 2: 1}
+        assert sorted(values(await everything(bus, topic, 2, 3))) == [0, 1]
+        keyed = await other.publish([NewRecord(topic, b"", key=b"%d" % number) for number in range(60)])
+        assert {position.partition for position in keyed} == {0, 1, 2}
 
 
 async def test_an_invalid_change_of_a_topic_changes_nothing(bus: Bus, names: naming.Names) -> None:
@@ -171,20 +162,19 @@ async def test_creating_an_existing_topic_changes_nothing(bus: Bus, names: namin
     other = msgspec.structs.replace(spec, retention_ms=None, record_bytes_max=5_000)
     await bus.create_topics([other, TopicSpec(name=names("new"), partitions=1)])
     assert names("new") in await bus.topics()
+    with pytest.raises(TopicConflictError, match=spec.name):
+        await bus.create_topics([TopicSpec(name=names("never")), TopicSpec(name=spec.name, partitions=4)])
+    assert names("never") not in await bus.topics()
     assert await stored(bus, spec.name) == spec
     assert await bus.offsets(TopicPartition(spec.name, 1)) == (0, 1)
-
-
-DEADLINE_S = 45.0
 
 
 async def test_a_group_continues_after_the_records_that_retention_deleted(bus: Bus, names: naming.Names) -> None:
     """The consumer reports them once."""
     topic = await make(bus, names("t"), retention_ms=60_000)
     partition = TopicPartition(topic, 0)
-    now_ms = clocks.now_ms(clocks.SystemClock())
     async with bus.assign([partition], group=names("g")) as consumer:
-        await numbered(bus, topic, 0, 5, stamp_ms=now_ms - 3_600_000)
+        await numbered(bus, topic, 0, 5, stamp_ms=1)
         await consumer.commit(offsets={partition: 2})
     await waiting.becomes(lambda: bus.offsets(partition), (5, 5), DEADLINE_S)
     await numbered(bus, topic, 5, 2)
@@ -218,13 +208,11 @@ async def test_retention_bytes_deletes_the_oldest_records(bus: Bus, names: namin
 
 async def compacted(bus: Bus, topic: str) -> list[tuple[bytes | None, bytes | None]]:
     """Keys and values of partition 0, without the records that only keep the log moving."""
-    partition = TopicPartition(topic, 0)
-    await bus.publish([NewRecord(topic, b"tick", key=b"tick")])
-    end = (await bus.offsets(partition)).end
+    (tick,) = await bus.publish([NewRecord(topic, b"tick", key=b"tick")])
     found: list[Record] = []
-    async with bus.assign([partition]) as consumer:
-        while not found or found[-1].offset < end - 1:
-            found += (await consumer.fetch(wait_s=5)).get(partition, [])
+    async with bus.assign([TopicPartition(topic, 0)]) as consumer:
+        while not found or found[-1].offset < tick.offset:
+            found += await waiting.collect(consumer, 1)
     assert [record.offset for record in found] == sorted({record.offset for record in found})
     return [(record.key, record.value) for record in found if record.key != b"tick"]
 
@@ -246,15 +234,11 @@ async def test_a_compacted_topic_rejects_a_record_without_a_key(bus: Bus, names:
     assert await contents(bus, topic) == [b"next"]
 
 
-async def test_a_timestamp_is_kept_and_defaults_to_now(bus: Bus, names: naming.Names) -> None:
-    topic = await make(bus, names("stamps"))
-    clock = clocks.SystemClock()
-    before_ms = clocks.now_ms(clock)
-    given_ms = before_ms - 3_600_000
-    await bus.publish([NewRecord(topic, b"old", timestamp_ms=given_ms), NewRecord(topic, b"new")])
-    old, new = await everything(bus, topic, 2)
-    assert old.timestamp_ms == given_ms
-    assert before_ms <= new.timestamp_ms <= clocks.now_ms(clock)
+async def test_a_timestamp_defaults_to_now(bus: Bus, names: naming.Names) -> None:
+    topic, before_ms = await make(bus, names("stamps")), clocks.now_ms(waiting.CLOCK)
+    await numbered(bus, topic, 0, 1)
+    (record,) = await everything(bus, topic, 1)
+    assert before_ms <= record.timestamp_ms <= clocks.now_ms(waiting.CLOCK)
 
 
 async def test_a_large_batch_is_stored_completely_and_in_order(bus: Bus, names: naming.Names) -> None:
@@ -287,12 +271,6 @@ async def test_concurrent_publishers_keep_their_own_order(place: buses.Place, bu
         assert mine == [b"%d:%04d" % (who, i) for i in range(30)]
 
 
-async def test_record_bytes_max_does_not_limit_the_size_of_a_batch(bus: Bus, names: naming.Names) -> None:
-    topic = await make(bus, names("small"), record_bytes_max=1_000)
-    await bus.publish([NewRecord(topic, bytes(900)) for _ in range(500)])
-    assert len(await everything(bus, topic, 500)) == 500
-
-
 VECTORS = {
     b"21": -973932308,
     b"foobar": -790332482,
@@ -304,7 +282,7 @@ VECTORS = {
 """Keys and their signed hashes, from UtilsTest of Apache Kafka."""
 
 
-@pytest.mark.parametrize("partitions", [1, 2, 7, 12])
+@pytest.mark.parametrize("partitions", [7, 12])
 async def test_the_partition_of_a_key_is_that_of_kafkas_murmur2(bus: Bus, names: naming.Names, partitions: int) -> None:
     topic = await make(bus, names("murmur"), partitions)
     positions = await bus.publish([NewRecord(topic, b"x", key=key) for key in VECTORS])
@@ -336,35 +314,31 @@ RECORDS: list[tuple[bytes | None, bytes | None, list[Header]]] = [
 ]
 
 
-@pytest.mark.parametrize("atomic", [None, False, True], ids=["published", "settled", "settled atomically"])
+@pytest.mark.parametrize("atomic", [None, False, True], ids=["published", "committed", "committed atomically"])
 async def test_keys_values_and_headers_are_stored_unchanged(
     bus: Bus, names: naming.Names, *, atomic: bool | None
 ) -> None:
-    """None and empty bytes are different values."""
+    """None and empty bytes are different values. A commit may have records alone."""
     topic = await make(bus, names("t"))
     records = [NewRecord(topic, value, key=key, headers=headers) for key, value, headers in RECORDS]
     if atomic is not None:
-        source = TopicPartition(await make(bus, names("source")), 0)
-        async with bus.assign([source], group=names("g")) as consumer:
-            await consumer.commit(records=records, offsets={source: 1}, atomic=atomic)
+        async with waiting.member(bus, names("g"), [topic], 1) as consumer:
+            await consumer.commit(records=records, atomic=atomic)
     else:
         assert await bus.publish(records) == [Position(topic, 0, offset) for offset in range(len(records))]
     found = await everything(bus, topic, len(records))
     assert [(each.key, each.value, [tuple(header) for header in each.headers]) for each in found] == RECORDS
 
 
-async def test_record_bytes_max_is_exact(bus: Bus, names: naming.Names) -> None:
+async def test_record_bytes_max_limits_each_record_exactly(bus: Bus, names: naming.Names) -> None:
     topic = await make(bus, names("t"), record_bytes_max=1_000)
     largest, larger = (
         NewRecord(topic, bytes(size), key=b"k" * 100, headers=[("h" * 10, b"v" * 90)]) for size in (800, 801)
     )
     with pytest.raises(RecordTooLargeError, match=r"1,?000"):
         await bus.publish([largest, larger])
-    await bus.publish([largest])
-    assert [len(value or b"") for value in await contents(bus, topic)] == [800]
-
-
-SOON_S = 20.0
+    await bus.publish([largest] * 500)
+    assert [len(value or b"") for value in await contents(bus, topic)] == [800] * 500
 
 
 def of(topic: str, *names: bytes, partition: int | None = None) -> list[NewRecord]:

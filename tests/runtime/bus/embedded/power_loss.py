@@ -30,12 +30,11 @@ def _apply(content: bytearray, writes: list[_Write]) -> bytearray:
 
 
 class Disk(apsw.VFS):
-    """A VFS of files in memory. `honest=False` makes fsync a no-op. Without a `folder`, each name is durable at once."""
+    """A VFS of files in memory. Without a `folder`, each name is durable at once."""
 
     def __init__(self, name: str, content: dict[str, bytes] | None = None, *, folder: Path | None = None) -> None:
         super().__init__(name, base="")
         self.name = name
-        self.honest = True
         self._folder = folder
         self._folder_entered = folder is None
         self._entered = set(content or {})
@@ -55,12 +54,16 @@ class Disk(apsw.VFS):
                 left[name] = bytes(_apply(bytearray(self._durable.get(name, b"")), written))
             return left
 
-    def folder_synced(self, path: Path) -> None:
-        """Make the names in `path` durable."""
+    def fsync(self, descriptor: int) -> None:
+        """Replaces `os.fsync`: makes the names in a folder durable.
+
+        SQLite's own VFS syncs the folder when it makes a write-ahead log. It promises that nowhere, so this one does not.
+        """
+        path = Path(os.readlink(f"/proc/self/fd/{descriptor}"))
         with self._lock:
-            if self.honest and path == self._folder:
+            if path == self._folder:
                 self._entered.update(self._seen)
-            elif self.honest and self._folder is not None and path == self._folder.parent:
+            elif self._folder is not None and path == self._folder.parent:
                 self._folder_entered = True
 
     def write(self, name: str, write: _Write) -> None:
@@ -70,9 +73,8 @@ class Disk(apsw.VFS):
 
     def sync(self, name: str) -> None:
         with self._lock:
-            if self.honest:
-                self._durable[name] = bytes(self._seen[name])
-                self._pending.pop(name, None)
+            self._durable[name] = bytes(self._seen[name])
+            self._pending.pop(name, None)
 
     def content(self, name: str) -> bytearray:
         return self._seen[name]
@@ -134,25 +136,3 @@ class _File:
         return apsw.SQLITE_IOCAP_POWERSAFE_OVERWRITE  # as SQLite takes for granted of a disk
 
     def xClose(self) -> None: ...
-
-
-class Machine:
-    """Disks that hear of the folders that are fsynced, beside what goes through them: `fsync` is to stand for `os.fsync`.
-
-    SQLite's own VFS syncs the folder when it makes a write-ahead log, but promises that nowhere, so it is not modelled.
-    """
-
-    def __init__(self) -> None:
-        self._disks: list[Disk] = []
-        self._fsync = os.fsync
-
-    def disk(self, name: str, folder: Path) -> Disk:
-        disk = Disk(name, folder=folder)
-        self._disks.append(disk)
-        return disk
-
-    def fsync(self, descriptor: int) -> None:
-        self._fsync(descriptor)
-        path = Path(os.readlink(f"/proc/self/fd/{descriptor}"))
-        for disk in self._disks:
-            disk.folder_synced(path)

@@ -43,12 +43,9 @@ class Processes:
         self._count += 1
         name = f"{role}{self._count}"
         command = [sys.executable, "-W", "error", str(PROGRAM), role, str(self.folder), str(self._path(name)), name]
-        self._spawn(name, role, command)
+        self.running[name] = (role, await asyncio.to_thread(subprocess.Popen, command))
         await eventually(lambda: any("ready" in note for note in self.notes(name)), f"{name} is ready")
         return name
-
-    def _spawn(self, name: str, role: str, command: list[str]) -> None:
-        self.running[name] = (role, subprocess.Popen(command))
 
     def _path(self, name: str) -> Path:
         return self._notes / f"{name}.notes"
@@ -64,15 +61,15 @@ class Processes:
         names = [path.stem for path in sorted(self._notes.glob("*.notes"))]
         return [note for name in names for note in self.notes(name) if key in note]
 
-    async def kill_owner(self) -> tuple[str, str]:
-        """Kill the owner and wait for the next one. Returns its role and name."""
+    async def kill_owner(self) -> str:
+        """Kill the owner and wait for the next one. Returns the role of the killed one."""
         old = owner_pid(self.folder)
         name, (role, process) = next(item for item in self.running.items() if item[1][1].pid == old)
         process.kill()
         process.wait()
         del self.running[name]
         await eventually(lambda: owner_pid(self.folder) not in (None, old), f"another owns the bus after {name}")
-        return role, name
+        return role
 
     async def stop(self, *roles: str) -> None:
         chosen = {name: process for name, (role, process) in self.running.items() if role in roles}

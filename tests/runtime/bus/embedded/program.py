@@ -1,13 +1,14 @@
 """A process on an embedded bus, for tests that kill it: `python program.py ROLE FOLDER OUTPUT NAME`.
 
 Roles: `idle` only has the bus open; `publish` publishes numbered records from several tasks and writes down each that
-was acknowledged; `consume` is a member of group `g` and writes down what it read and each commit that was acknowledged.
+was acknowledged; `consume` is a member of group `g` and writes down each commit that was acknowledged.
 Each line of OUTPUT is one JSON document, written after the fact. SIGTERM ends it in order.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import os
 import signal
@@ -47,9 +48,7 @@ async def _publish(bus: EmbeddedBus, notes: Notes, name: str, stopping: asyncio.
             await bus.publish(records)
             notes.write(acknowledged=values)
 
-    async with asyncio.TaskGroup() as group:
-        for number in range(TASKS):
-            group.create_task(task(number))
+    await asyncio.gather(*map(task, range(TASKS)))
 
 
 async def _consume(bus: EmbeddedBus, notes: Notes, name: str, stopping: asyncio.Event) -> None:
@@ -57,12 +56,8 @@ async def _consume(bus: EmbeddedBus, notes: Notes, name: str, stopping: asyncio.
     async with bus.subscribe(GROUP, [TOPIC]) as consumer:
         while not stopping.is_set():
             for partition, records in (await consumer.fetch(wait_s=0.2)).items():
-                notes.write(read=[partition.partition, records[0].offset, records[-1].offset])
-                try:
+                with contextlib.suppress(FencedError):
                     await consumer.commit(offsets={partition: records[-1].offset + 1})
-                except FencedError:
-                    notes.write(fenced=partition.partition)
-                else:
                     notes.write(committed=[partition.partition, records[-1].offset + 1], at=clock.monotonic())
 
 
@@ -72,14 +67,13 @@ async def _main(role: str, folder: Path, output: Path, name: str) -> None:
     notes = Notes(output)
     async with EmbeddedBus(folder, clock=clocks.SystemClock()) as bus:
         await bus.create_topics([TopicSpec(name=TOPIC, partitions=PARTITIONS)])
-        notes.write(ready=name, owner=bus.owner)
+        notes.write(ready=name)
         if role == "publish":
             await _publish(bus, notes, name, stopping)
         elif role == "consume":
             await _consume(bus, notes, name, stopping)
         else:
             await stopping.wait()
-    notes.write(ended=name)
 
 
 if __name__ == "__main__":

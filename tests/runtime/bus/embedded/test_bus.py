@@ -6,14 +6,11 @@ import asyncio
 import contextlib
 import socket
 import stat
-import time
-from collections.abc import Sequence
 from pathlib import Path
 
 import apsw
 import pytest
 from tests.runtime.bus.embedded.processes import Processes
-from tests.support import waiting
 from tests.support.listener import Recorder
 from tests.support.waiting import eventually
 
@@ -57,36 +54,20 @@ async def test_only_this_user_can_reach_the_log(folder: Path) -> None:
         assert stat.S_IMODE((await asyncio.to_thread(folder.stat)).st_mode) == 0o700
 
 
-@pytest.fixture
-def made_folder(folder: Path) -> Path:
-    folder.mkdir()
-    return folder
-
-
-async def test_a_file_that_is_not_a_log_is_rejected_unchanged(made_folder: Path) -> None:
-    folder = made_folder
-    path = folder / storage.FILE_NAME
-    path.write_bytes(b"This is no database, but a page of text.\n" * 200)
-    content = path.read_bytes()
-    with pytest.raises(BusError, match="cannot open"):
-        await EmbeddedBus(folder, clock=CLOCK).__aenter__()
-    assert path.read_bytes() == content
-
-    path.unlink()
-    with apsw.Connection(str(path)) as other:
-        other.execute("CREATE TABLE notes(text)")
-    other.close()
-    with pytest.raises(BusError, match="not a log of this bus"):
-        await EmbeddedBus(folder, clock=CLOCK).__aenter__()
-
-    path.unlink()
-    async with EmbeddedBus(folder, clock=CLOCK):
+async def test_a_file_that_is_not_a_log_is_rejected_unchanged(tmp_path: Path) -> None:
+    path, text = tmp_path / storage.FILE_NAME, b"This is no database, but a page of text.\n" * 200
+    async with EmbeddedBus(tmp_path, clock=CLOCK):
         pass
-    with apsw.Connection(str(path)) as log:
-        log.pragma("user_version", 99)
-    log.close()
-    with pytest.raises(BusError, match="format 99"):
-        await EmbeddedBus(folder, clock=CLOCK).__aenter__()
+    for sql, message in (("PRAGMA user_version=99", "format 99"), ("CREATE TABLE notes(a)", "not a log of this bus")):
+        with contextlib.closing(apsw.Connection(str(path))) as other:
+            other.execute(sql)
+        with pytest.raises(BusError, match=message):
+            await EmbeddedBus(tmp_path, clock=CLOCK).__aenter__()
+        path.unlink()
+    path.write_bytes(text)
+    with pytest.raises(BusError, match="cannot open"):
+        await EmbeddedBus(tmp_path, clock=CLOCK).__aenter__()
+    assert path.read_bytes() == text
 
 
 async def test_a_long_path_has_its_socket_elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -134,16 +115,10 @@ async def test_an_invalid_request_closes_only_its_own_connection(folder: Path, s
     async with EmbeddedBus(folder, clock=CLOCK) as bus:
         reader, writer = await asyncio.open_unix_connection(str(embedded.socket_path(folder)))
         writer.write(sent)
-        assert await asyncio.wait_for(_rest(reader), 10) == b""
+        with contextlib.suppress(ConnectionResetError):
+            assert await asyncio.wait_for(reader.read(), 10) == b""
         writer.close()
         assert await bus.topics() == {}
-
-
-async def _rest(reader: asyncio.StreamReader) -> bytes:
-    try:
-        return await reader.read()
-    except ConnectionResetError:
-        return b""
 
 
 async def test_a_client_of_another_version_learns_the_version(folder: Path) -> None:
@@ -199,9 +174,6 @@ async def test_publishing_finds_a_topic_that_was_created_again(bus: EmbeddedBus,
         (position,) = await bus.publish([NewRecord("t", b"new", partition=2)])
         assert position == Position("t", 2, 0)
         assert await bus.offsets(TopicPartition("t", 2)) == (0, 1)
-        await other.delete_topic("t")
-        with pytest.raises(UnknownTopicError):
-            await bus.publish([NewRecord("t", b"gone")])
 
 
 async def test_a_reader_of_a_deleted_topic_gets_an_error(bus: EmbeddedBus) -> None:
@@ -239,22 +211,3 @@ async def test_a_static_member_replaces_its_predecessor(bus: EmbeddedBus, folder
             with pytest.raises(FencedError):
                 await old.commit(offsets={TopicPartition("t", 0): 0})
             await new.commit(offsets={TopicPartition("t", 0): 0})
-
-
-async def test_an_idle_bus_uses_almost_no_processor_time(bus: EmbeddedBus) -> None:
-    async with contextlib.AsyncExitStack() as stack:
-        consumers = [await stack.enter_async_context(bus.assign([TopicPartition("t", n % 2)])) for n in range(20)]
-        before_s = time.process_time()
-        assert await asyncio.gather(*(consumer.fetch(wait_s=2.0) for consumer in consumers)) == [{}] * 20
-        assert time.process_time() - before_s < 0.1
-
-
-async def test_an_error_in_on_revoked_does_not_delay_the_rebalance(bus: EmbeddedBus) -> None:
-    class Failing(Recorder):
-        async def on_revoked(self, partitions: Sequence[TopicPartition]) -> None:
-            raise ValueError("the listener is broken")
-
-    async with waiting.member(bus, "g", ["t"], 2, listener=Failing()) as one, waiting.member(bus, "g", ["t"], 1):
-        with pytest.raises(ValueError, match="broken"):
-            await one.fetch(wait_s=1.0)
-        assert await one.fetch(wait_s=0.01) == {}

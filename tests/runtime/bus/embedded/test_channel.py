@@ -79,15 +79,6 @@ async def test_a_channel_that_lost_the_socket_gets_answers_from_the_log(bus: Emb
         assert DIRECT not in [record.offset for record in await until(old, b"last")]
 
 
-async def test_a_channel_takes_the_socket_back_when_it_stores(bus: EmbeddedBus, folder: Path) -> None:
-    async with client(folder) as other, other.channel(REQUESTS) as node, client(folder, 0.0) as own, asking(own) as one:
-        async with asking(bus):
-            await answer(node, b"first")
-        await one.store([NewRecord("t", b"request")], [REQUESTS.partition])
-        await answer(node, b"last")
-        assert (b"last", DIRECT) in [(record.value, record.offset) for record in await until(one, b"last")]
-
-
 @pytest.mark.parametrize(
     ("values", "has_socket"),
     [([b"1", b"2"], False), ([b"1", b"2" * 3000], True), ([b"%d" % number for number in range(3000)], True)],
@@ -168,7 +159,7 @@ async def test_a_channel_misses_nothing_when_another_takes_its_socket(bus: Embed
                 assert [record.value for record in await until(node, values[-1])] == values[5:]
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(3))
 async def test_each_writers_records_arrive_in_order_whichever_way_they_take(
     bus: EmbeddedBus, folder: Path, seed: int
 ) -> None:

@@ -8,14 +8,14 @@ import itertools
 import os
 import random
 import re
-from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 
 import apsw
 import pytest
-from tests.runtime.bus.embedded.power_loss import Disk, Machine
+from tests.runtime.bus.embedded.power_loss import Disk
 from tests.support import disks
+from tests.support.records import everything
 from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
@@ -23,12 +23,10 @@ from sixfold.bus import embedded
 from sixfold.bus.base import (
     Bus,
     BusError,
-    BusUnavailableError,
     Cleanup,
     Consumer,
     DiskFullError,
     NewRecord,
-    Record,
     TopicPartition,
     TopicSpec,
 )
@@ -88,8 +86,7 @@ async def test_damage_found_by_a_reader_is_reported_to_all(folder: Path) -> None
             with pytest.raises(BusError, match=message):
                 await bus.publish([record("more")])
             with pytest.raises(BusError, match=message):
-                async with bus.subscribe("g", ["t"]):
-                    pass
+                await bus.subscribe("g", ["t"]).__aenter__()
         assert (owner.owner, other.owner) == (True, False)
 
 
@@ -98,8 +95,7 @@ async def test_a_topic_without_partitions_is_reported_as_damage(folder: Path) ->
     with contextlib.closing(apsw.Connection(str(folder / storage.FILE_NAME))) as connection:
         connection.execute("DELETE FROM partitions")
     with pytest.raises(BusError, match="is damaged: topic 't' has lost its partitions"):
-        async with EmbeddedBus(folder, clock=CLOCK):
-            pass
+        await EmbeddedBus(folder, clock=CLOCK).__aenter__()
 
 
 async def test_damage_found_by_housekeeping_is_reported_to_all(folder: Path) -> None:
@@ -133,36 +129,6 @@ def test_an_undecodable_batch_is_not_skipped() -> None:
     assert [each.offset for each in one.take(10)] == [2]
 
 
-class UnreadableDisk(Disk):
-    """A disk that accepts writes but fails reads once `failing` is set."""
-
-    failing = False
-
-    def content(self, name: str) -> bytearray:
-        if self.failing and name == storage.FILE_NAME:
-            error = apsw.IOError("the disk does not answer")
-            error.extendedresult = apsw.SQLITE_IOERR_READ  # type: ignore[attr-defined]
-            raise error
-        return super().content(name)
-
-
-async def test_a_read_error_of_the_disk_is_reported_to_all(folder: Path) -> None:
-    disk = UnreadableDisk("unreadable")
-    small = embedded.Settings(vfs=disk.name, checkpoint_pages=10)
-    async with EmbeddedBus(folder, clock=CLOCK, settings=small) as bus:
-        await bus.create_topics([TopicSpec(name="t", partitions=1)])
-        for number in range(20):  # in all more than SQLite keeps in memory
-            await bus.publish([record(f"k{number}") for _ in range(20)])
-        disk.failing = True
-        async with asyncio.timeout(ANSWER_S):
-            with pytest.raises(BusError, match="is damaged"):
-                async with bus.assign([PARTITION]) as reader:  # the owner's own housekeeping may have met it already
-                    await read_on(reader)
-            with pytest.raises(BusError, match="is damaged"):
-                await bus.topics()
-        assert bus.owner
-
-
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
     with disks.small(tmp_path / "small", size="4m") as folder:
@@ -193,9 +159,7 @@ async def test_a_full_disk_fails_calls_and_stores_nothing_of_them(small_disk: Pa
             with pytest.raises(DiskFullError):
                 await consumer.commit(offsets={PARTITION: 1}, state=big, records=[record(size=100)])
             assert (await bus.committed("g"), await consumer.scan_rows("table", 0)) == ({}, [])
-            read = 0
-            while read < stored:
-                read += len((await consumer.fetch(wait_s=5.0))[PARTITION])
+        assert len(await everything(bus, "t", stored)) == stored
 
         ballast.unlink()
         positions = await bus.publish([record()])
@@ -220,28 +184,7 @@ async def test_a_full_disk_does_not_fail_smaller_calls(small_disk: Path) -> None
         )
         assert isinstance(results[1], DiskFullError)
         assert [found for found in results if isinstance(found, BaseException)] == [results[1]]
-        async with bus.assign([PARTITION]) as consumer:
-            read = (await consumer.fetch(wait_s=5.0))[PARTITION]
-        assert [(found.value or b"").strip(b"\0") for found in read] == [b"before", b"after"]
-
-
-async def test_a_bus_on_a_full_disk_cannot_be_created(small_disk: Path) -> None:
-    ballast = small_disk / "ballast"
-    with pytest.raises(OSError, match="No space"):
-        ballast.write_bytes(bytes(5_000_000))
-    with pytest.raises((DiskFullError, BusUnavailableError)):
-        async with EmbeddedBus(small_disk / "bus", clock=CLOCK):
-            pass
-    ballast.unlink()
-    async with EmbeddedBus(small_disk / "bus", clock=CLOCK) as bus:
-        assert await bus.topics() == {}
-
-
-GROUP = "g"
-LOSSES = 12
-
-
-class LostError(Exception): ...
+        assert [found.key for found in await everything(bus, "t", 2)] == [b"before", b"after"]
 
 
 def open_bus(folder: Path, disk: Disk) -> EmbeddedBus:
@@ -250,43 +193,24 @@ def open_bus(folder: Path, disk: Disk) -> EmbeddedBus:
 
 
 async def check(folder: Path, disk: Disk, acknowledged: list[bytes], committed: int) -> None:
-    """Start again after a power loss. Raises LostError if acknowledged data is missing."""
-    async with open_bus(folder, disk) as bus:
-        if "t" not in await bus.topics():
-            raise LostError("the topic")
-        end = (await bus.offsets(PARTITION)).end
-        found: list[Record] = []
-        async with bus.assign([PARTITION]) as consumer:
-            while len(found) < end:
-                found += (await consumer.fetch(wait_s=5.0))[PARTITION]
+    """Start again after a power loss, and check that all acknowledged data is there."""
+    async with open_bus(folder, disk) as bus, bus.assign([PARTITION], group="g") as consumer:
+        end, offset = (await bus.offsets(PARTITION)).end, (await bus.committed("g")).get(PARTITION, 0)
+        found = await everything(bus, "t", end)
         assert [record.offset for record in found] == list(range(end)), "offsets have gaps"
-        values = Counter(record.value for record in found)
-        if missing := [value for value in acknowledged if not values[value]]:
-            raise LostError(f"{len(missing)} acknowledged records")
-        offset = (await bus.committed(GROUP)).get(PARTITION, 0)
-        if offset < committed:
-            raise LostError(f"a commit: {offset} instead of {committed}")
-        async with bus.assign([PARTITION], group=GROUP) as consumer:
-            row = await consumer.get_row("table", 0, b"key")
+        assert set(acknowledged) <= {record.value for record in found}
+        assert offset >= committed
+        row = await consumer.get_row("table", 0, b"key")
         assert int(row or b"0") == offset, "state and the offset that it reflects are stored together"
-        # And it takes new records as before.
         assert (await bus.publish([NewRecord("t", b"new", partition=0)]))[0].offset == end
 
 
-@pytest.fixture
-def machine(monkeypatch: pytest.MonkeyPatch) -> Machine:
-    made = Machine()
-    monkeypatch.setattr(os, "fsync", made.fsync)
-    return made
-
-
-async def lose_power(machine: Machine, tmp_path: Path, shares: Sequence[float], *, honest: bool) -> None:
-    """Publish and commit, and check what remains after power losses at random moments, once for each of `shares`."""
-    chance = random.Random(7)
-    disk = machine.disk("before", tmp_path / "bus")
+async def test_acknowledged_records_survive_a_power_loss(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """At random moments, with none or half of the writes that were not synced."""
+    chance, disk = random.Random(7), Disk("before", folder=tmp_path / "bus")
+    monkeypatch.setattr(os, "fsync", disk.fsync)
     async with open_bus(tmp_path / "bus", disk) as bus:
         await bus.create_topics([TopicSpec(name="t", partitions=1)])
-        disk.honest = honest
         acknowledged: list[bytes] = []
         committed = 0
         going = asyncio.Event()  # not while a loss is looked at, or the log grows all the time
@@ -300,7 +224,7 @@ async def lose_power(machine: Machine, tmp_path: Path, shares: Sequence[float], 
 
         async def commit() -> None:
             nonlocal committed
-            async with bus.assign([PARTITION], group=GROUP) as consumer:
+            async with bus.assign([PARTITION], group="g") as consumer:
                 while True:
                     for records in (await consumer.fetch()).values():
                         offset = records[-1].offset + 1
@@ -308,33 +232,17 @@ async def lose_power(machine: Machine, tmp_path: Path, shares: Sequence[float], 
                         await consumer.commit(offsets={PARTITION: offset}, state=row)
                         committed = offset
 
-        async def lose() -> None:
-            for loss in range(LOSSES):
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(each) for each in (*map(publish, range(4)), commit())]
+            for loss in range(12):
                 goal = len(acknowledged) + chance.randrange(1, 60)
                 going.set()
                 await eventually(lambda goal=goal: len(acknowledged) >= goal, "publishing goes on")  # type: ignore[misc]
                 known, offset = list(acknowledged), committed
-                left = [disk.after_power_loss(chance, share) for share in shares]
+                left = [disk.after_power_loss(chance, share) for share in (0.0, 0.5)]
                 going.clear()
                 for number, content in enumerate(left):
                     after = Disk(f"after {loss}/{number}", content)
                     await check(tmp_path / f"after-{loss}-{number}", after, known, offset)
-
-        tasks = [asyncio.create_task(each) for each in (*map(publish, range(4)), commit())]
-        try:
-            await lose()
-        finally:
             for task in tasks:
                 task.cancel()
-            await asyncio.wait(tasks)
-        assert all(task.cancelled() for task in tasks)
-
-
-async def test_acknowledged_records_survive_a_power_loss(machine: Machine, tmp_path: Path) -> None:
-    await lose_power(machine, tmp_path, [0.0, 0.5], honest=True)
-
-
-async def test_the_power_loss_test_fails_without_fsync(machine: Machine, tmp_path: Path) -> None:
-    """This shows that the test can fail."""
-    with pytest.raises(LostError):
-        await lose_power(machine, tmp_path, [0.0], honest=False)

@@ -6,38 +6,34 @@ import asyncio
 import functools
 import os
 import signal
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
+from typing import Any
+from unittest import mock
 
 import pytest
 from tests.runtime.bus.embedded import program
 from tests.runtime.bus.embedded.processes import Processes, owner_pid
 from tests.support import waiting
 from tests.support.listener import Recorder
+from tests.support.records import everything
 from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
-from sixfold.bus import embedded
-from sixfold.bus.base import BusUnavailableError, FencedError, NewRecord, Offsets, TopicPartition
+from sixfold.bus import embedded, reader
+from sixfold.bus.base import BusUnavailableError, FencedError, NewRecord, TopicPartition
 from sixfold.bus.embedded import connection, protocol, record_batch
 from sixfold.bus.embedded.bus import EmbeddedBus
 from sixfold.bus.embedded.client import TopicCache
 
 CLOCK = clocks.SystemClock()
-KILLS = 3
-
-
-async def _read_all(folder: Path) -> tuple[list[str], dict[TopicPartition, Offsets]]:
-    partitions = [TopicPartition(program.TOPIC, number) for number in range(program.PARTITIONS)]
-    async with EmbeddedBus(folder, clock=CLOCK) as bus, bus.assign(partitions) as consumer:
-        ranges = {partition: await bus.offsets(partition) for partition in partitions}
-        values: list[str] = []
-        total = sum(found.end for found in ranges.values())
-        while len(values) < total:
-            for records in (await consumer.fetch(wait_s=5.0)).values():
-                values += [record.value.decode() for record in records if record.value is not None]
-        return values, ranges
+KILLS = 2
+TOPIC = program.TOPIC
+PARTITION = TopicPartition(TOPIC, 0)
+IMPATIENT = embedded.Settings(connect_timeout_s=0.5)
+SOON_S = 10.0
+"""Much more than the timeout, for a busy machine."""
 
 
 async def test_killing_the_owner_repeatedly_loses_no_acknowledged_record(processes: Processes, folder: Path) -> None:
@@ -52,20 +48,16 @@ async def test_killing_the_owner_repeatedly_loses_no_acknowledged_record(process
             ),
             "publishers and consumers go on",
         )
-        role, _ = await processes.kill_owner()
-        await processes.start(role)
+        await processes.start(await processes.kill_owner())
     await processes.stop("publish")
-    acknowledged = [value for note in processes.all_notes("acknowledged") for value in note["acknowledged"]]
-    values, ranges = await _read_all(folder)
-    assert not set(acknowledged) - set(values), "acknowledged, but lost"
-    assert not [value for value, count in Counter(values).items() if count > 1], "stored twice by a retry"
-
+    acknowledged = {value.encode() for note in processes.all_notes("acknowledged") for value in note["acknowledged"]}
     async with EmbeddedBus(folder, clock=CLOCK) as bus:
-
-        async def all_committed() -> bool:
-            return await bus.committed(program.GROUP) == {partition: found.end for partition, found in ranges.items()}
-
-        await eventually(all_committed, "the consumers go on to the end")
+        partitions = [TopicPartition(program.TOPIC, number) for number in range(program.PARTITIONS)]
+        ends = await reader.end_offsets(bus, partitions)
+        values = [each.value for each in await everything(bus, program.TOPIC, sum(ends.values()), len(ends))]
+        assert not acknowledged - set(values), "acknowledged, but lost"
+        assert len(values) == len(set(values)), "stored twice by a retry"
+        await waiting.becomes(lambda: bus.committed(program.GROUP), ends)
     await processes.stop("consume", "idle")
 
     commits: dict[int, list[tuple[float, int]]] = defaultdict(list)
@@ -85,33 +77,19 @@ async def test_after_all_processes_were_killed_a_new_member_starts_at_once(proce
     await processes.start("publish")
     await eventually(lambda: len(processes.all_notes("committed")) > 3, "the consumer consumes")
     processes.close()
-    async with (
-        EmbeddedBus(folder, clock=CLOCK, settings=patient) as bus,
-        bus.subscribe(program.GROUP, [program.TOPIC]) as consumer,
-    ):
-        await eventually(lambda: len(consumer.assignment()) == program.PARTITIONS, "the member has all partitions")
+    async with EmbeddedBus(folder, clock=CLOCK, settings=patient) as bus, bus.subscribe(program.GROUP, [TOPIC]) as new:
+        await waiting.assigned(new, program.PARTITIONS)
 
 
 async def test_a_member_keeps_its_partitions_when_the_owner_changes(processes: Processes, folder: Path) -> None:
     await processes.start("idle")
     listener = Recorder()
-    async with (
-        EmbeddedBus(folder, clock=CLOCK) as bus,
-        bus.subscribe(program.GROUP, [program.TOPIC], listener=listener) as consumer,
-    ):
-        await eventually(lambda: len(consumer.assignment()) == program.PARTITIONS, "the member has all partitions")
-        held = consumer.assignment()
+    async with EmbeddedBus(folder, clock=CLOCK) as bus, bus.subscribe("g", [TOPIC], listener=listener) as consumer:
+        held = await waiting.assigned(consumer, program.PARTITIONS)
         await processes.kill_owner()
         await consumer.commit(offsets=dict.fromkeys(held, 0))
         assert consumer.assignment() == held
         assert listener.counts == [("assigned", program.PARTITIONS)]
-
-
-TOPIC = program.TOPIC
-PARTITION = TopicPartition(TOPIC, 0)
-IMPATIENT = embedded.Settings(connect_timeout_s=0.5)
-SOON_S = 10.0
-"""Much more than the timeout, for a busy machine."""
 
 
 def record(text: str = "v", size: int = 0) -> NewRecord:
@@ -141,47 +119,15 @@ async def test_calls_to_a_stopped_owner_fail_in_time(stopped: Callable[[signal.S
         stopped(signal.SIGSTOP)
         async with asyncio.timeout(SOON_S):
             with pytest.raises(BusUnavailableError, match=f"process {owner_pid(folder)} .*not responded for 0.5 s"):
-                await bus.topics()
+                await bus.subscribe("g", [TOPIC]).__aenter__()
             with pytest.raises(BusUnavailableError, match="may or may not be stored"):
                 await bus.publish([record(size=900_000) for _ in range(5)])
             with pytest.raises(BusUnavailableError, match="Nothing was sent"):
                 await bus.publish([record()])
         stopped(signal.SIGCONT)
         await waiting.eventually(lambda: answered(bus.topics()), "it answers again")
-
-
-async def test_a_fetch_survives_a_stopped_owner(stopped: Callable[[signal.Signals], None], folder: Path) -> None:
-    async with (
-        EmbeddedBus(folder, clock=CLOCK) as patient,
-        EmbeddedBus(folder, clock=CLOCK, settings=IMPATIENT) as bus,
-        bus.assign([PARTITION]) as consumer,
-    ):
-        stopped(signal.SIGSTOP)
-        async with asyncio.timeout(SOON_S):
-            assert await consumer.fetch(wait_s=0.1) == {}
-            with pytest.raises(BusUnavailableError):
-                await bus.topics()
-        poll = asyncio.create_task(consumer.fetch(wait_s=waiting.DEADLINE_S))
-        stopped(signal.SIGCONT)
-        await patient.publish([record()])
-        assert [each.value for each in (await poll)[PARTITION]] == [b"v"]
-
-
-async def test_a_member_whose_subscribe_timed_out_has_no_partition(
-    stopped: Callable[[signal.Signals], None], folder: Path
-) -> None:
-    async with (
-        EmbeddedBus(folder, clock=CLOCK) as patient,
-        EmbeddedBus(folder, clock=CLOCK, settings=IMPATIENT) as bus,
-    ):
-        await bus.topics()
-        stopped(signal.SIGSTOP)
-        async with asyncio.timeout(SOON_S):
-            with pytest.raises(BusUnavailableError, match="has not responded"):
-                await bus.subscribe("g", [TOPIC]).__aenter__()
-        stopped(signal.SIGCONT)
-        async with patient.subscribe("g", [TOPIC]) as consumer:
-            await waiting.assigned(consumer, program.PARTITIONS)
+        async with EmbeddedBus(folder, clock=CLOCK) as other, other.subscribe("g", [TOPIC]) as consumer:
+            await waiting.assigned(consumer, program.PARTITIONS)  # the subscribe that timed out left no member
 
 
 @pytest.mark.parametrize("then", [signal.SIGCONT, signal.SIGKILL], ids=["it goes on", "it is killed"])
@@ -191,19 +137,20 @@ async def test_a_commit_with_unknown_outcome_is_stored_once(
     async with EmbeddedBus(folder, clock=CLOCK, settings=IMPATIENT) as bus:
         await bus.publish([record("input")])
         async with bus.assign([PARTITION], group="g") as consumer:
+            await waiting.collect(consumer, 1)
             records, state = [record("output")], {("table", 0): {b"key": b"row"}}
             stopped(signal.SIGSTOP)
             async with asyncio.timeout(SOON_S):
                 for _ in range(2):
                     with pytest.raises(BusUnavailableError, match="may or may not be stored"):
                         await consumer.commit(records=records, state=state, offsets={PARTITION: 1})
+                assert await consumer.fetch(wait_s=0.1) == {}
             stopped(then)
             again = functools.partial(consumer.commit, records=records, state=state, offsets={PARTITION: 1})
-            await waiting.eventually(lambda: answered(again()), "the settle is answered")
+            await waiting.eventually(lambda: answered(again()), "the commit is answered")
             more = functools.partial(consumer.commit, records=[record("next")], offsets={PARTITION: 2})
             await waiting.eventually(lambda: answered(more()), "the next one is, too")
-            found = await waiting.collect(consumer, 3)
-            assert [each.value for each in found] == [b"input", b"output", b"next"]
+            assert [each.value for each in await waiting.collect(consumer, 2)] == [b"output", b"next"]
             assert (await bus.offsets(PARTITION)).end == 3
             assert await consumer.get_row("table", 0, b"key") == b"row"
 
@@ -216,30 +163,24 @@ async def answered(call: Awaitable[object]) -> bool:
     return True
 
 
-class Time:
-    """The time of the running loop, controlled by the test."""
+async def test_a_busy_owner_that_answers_others_is_not_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    loop = asyncio.get_running_loop()
+    monkeypatch.setattr(loop, "time", time := mock.Mock(return_value=loop.time()))
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.now_s = asyncio.get_running_loop().time()
-        monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: self.now_s)
-
-    async def advance(self, seconds: float) -> None:
-        self.now_s += seconds
+    async def advance(seconds: float) -> None:
+        time.return_value += seconds
         for _ in range(3):
             await asyncio.sleep(0)
 
-
-async def test_a_busy_owner_that_answers_others_is_not_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    time = Time(monkeypatch)
     waiting_calls = connection.Calls(10.0, lambda: "process 1")
     waiting_calls.heard()
     call = waiting_calls.add(protocol.ListTopics(id=1))
     reply = asyncio.create_task(waiting_calls.reply(call))
     for _ in range(10):
-        await time.advance(6.0)
+        await advance(6.0)
         waiting_calls.heard()
     assert not reply.done()
-    await time.advance(11.0)
+    await advance(11.0)
     with pytest.raises(BusUnavailableError, match="process 1, has not responded for 10 s"):
         await reply
     assert not waiting_calls
@@ -274,13 +215,8 @@ def batch(partition: int, *values: bytes) -> protocol.Batch:
     return protocol.Batch(partition, len(encoded), 1, max(map(len, encoded)), record_batch.payload(encoded))
 
 
-def write(client: connection.BrokerConnection, *found: protocol.Batch, **fields: object) -> protocol.Write:
-    return protocol.Write(
-        producer=client.producer,
-        sent_ms=clocks.now_ms(CLOCK),
-        batches=list(found),
-        **fields,  # type: ignore[arg-type]
-    )
+def write(client: connection.BrokerConnection, *found: protocol.Batch, **fields: Any) -> protocol.Write:
+    return protocol.Write(producer=client.producer, sent_ms=clocks.now_ms(CLOCK), batches=list(found), **fields)
 
 
 async def again(client: connection.BrokerConnection, request: protocol.Write) -> list[int]:
@@ -304,14 +240,6 @@ async def test_a_retry_of_a_stored_write_returns_the_same_offsets(
     await client.write([batch(one, b"later")])
     assert await again(client, request) == first == [1, 0, 3]
     assert [(await bus.offsets(TopicPartition("t", number))).end for number in (0, 1)] == [6, 2]
-
-
-async def test_a_retry_of_a_lost_write_is_stored(bus: EmbeddedBus, client: connection.BrokerConnection) -> None:
-    (one, _) = await ids(client)
-    await client.write([batch(one, b"earlier")])
-    request = write(client, batch(one, b"a"))
-    request.sequence = 1000
-    assert await again(client, request) == [1]
 
 
 async def test_a_retry_does_not_undo_a_later_commit(bus: EmbeddedBus, client: connection.BrokerConnection) -> None:

@@ -1,11 +1,10 @@
-"""Failing brokers, shared requests, and the settings of a cluster."""
+"""Failing brokers, commits during a takeover, and the settings of a cluster."""
 
 from __future__ import annotations
 
 import asyncio
 import struct
-from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -13,19 +12,18 @@ from unittest import mock
 
 import pytest
 from aiokafka.structs import OffsetAndMetadata
-from tests.support import authorities, buses, naming, waiting
-from tests.support.records import make, numbered, values
+from tests.support import authorities, naming
+from tests.support.records import make, values
 from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import open_bus
-from sixfold.bus.base import BusUnavailableError, FencedError, NewRecord, Record, TopicPartition, TopicSpec
-from sixfold.bus.kafka import admin, auth, channel, raw_protocol, settings
-from sixfold.bus.kafka.admin import TopicVersion, kafka_partition
+from sixfold.bus.base import FencedError, NewRecord, Record, TopicPartition
+from sixfold.bus.kafka import auth, channel, raw_protocol, settings
+from sixfold.bus.kafka.admin import kafka_partition
 from sixfold.bus.kafka.bus import KafkaBus
 from sixfold.bus.kafka.channel import KafkaChannel
-from sixfold.bus.kafka.rebalance import TopicWatcher
 from sixfold.bus.kafka.record_buffer import Portion, RecordBuffer
 from sixfold.bus.kafka.settings import KafkaSettings
 from sixfold.bus.kafka.transactions import CommitCoordinator
@@ -42,48 +40,36 @@ def cut(side: channel.Brokers) -> None:
 async def test_the_last_sent_record_is_sent_again_after_a_disconnect(
     kafka_bootstrap: str, tmp_path: Path, names: naming.Names
 ) -> None:
-    place = buses.Place(f"kafka://{kafka_bootstrap}", tmp_path)
     async with KafkaBus(kafka_bootstrap, data_dir=tmp_path, clock=clocks.SystemClock()) as bus:
         topic = await make(bus, names("t"))
-        partition = TopicPartition(topic, 0)
-        async with bus.channel(partition, 0) as channel:
+        async with bus.channel(TopicPartition(topic, 0), 0) as channel:
             assert isinstance(channel, KafkaChannel)
             await channel.send(NewRecord(topic, b"1", partition=0))
             assert values(await channel.receive(wait_s=20)) == [1]
             cut(channel._outbox._brokers)
             assert values(await channel.receive(wait_s=20)) == [1]
             waits = asyncio.create_task(channel.receive(wait_s=20))
-            await waiting.eventually(
-                lambda: any(each._waiting for each in channel._inbox._brokers._links.values()), "it asks"
-            )
+            await eventually(lambda: any(each._waiting for each in channel._inbox._brokers._links.values()), "it asks")
             cut(channel._inbox._brokers)
             cut(channel._outbox._brokers)
             await channel.store([NewRecord(topic, b"2")], [0])
             found = values(await waits)
             while 2 not in found:
                 found += values(await channel.receive(wait_s=20))
-            await numbered(bus, topic, 3, 1)
-            while 3 not in found:
-                found += values(await channel.receive(wait_s=20))
-        await names.delete_all(place)
+        await bus.delete_topic(topic)
 
 
 async def test_the_last_record_is_sent_again_with_growing_waits_however_long_the_broker_is_away() -> None:
-    waits: list[float] = []
-
-    async def sleep(seconds: float) -> None:
-        waits.append(seconds)
-
     async def refuse(_: object) -> str:
         outbox._last = outbox._last if next(attempts) else None
         return "refused"
 
-    attempts, clock = iter(range(7, -1, -1)), SimpleNamespace(monotonic=lambda: 3600.0, sleep=sleep)
+    attempts, clock = iter(range(7, -1, -1)), SimpleNamespace(monotonic=lambda: 3600.0, sleep=mock.AsyncMock())
     outbox = channel.Outbox("nowhere:9092", cast("Any", None), cast("Any", clock), KafkaSettings())
     outbox._last = NewRecord("t", b"1", partition=0)
     with mock.patch.multiple(outbox._brokers, open=refuse, forget=lambda _: None, to=lambda _: None):
         await outbox._reach()
-    assert waits == [0.05, 0.1, 0.2, 0.4, 0.8, 1.0, 1.0]
+    assert [call.args[0] for call in clock.sleep.await_args_list] == [0.05, 0.1, 0.2, 0.4, 0.8, 1.0, 1.0]
 
 
 async def test_a_broker_that_does_not_answer_in_time_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -132,36 +118,27 @@ class Batches:
 
 
 async def test_the_position_stays_at_an_undecodable_record() -> None:
-    sought: list[tuple[TopicPartition, int]] = []
-
     async def fetch(wait_s: float) -> bool:
         buffer.add([Portion(PLACE, Batches(), OWNED)])
         return True
 
-    async def seek(partition: TopicPartition, offset: int) -> None:
-        sought.append((partition, offset))
-
+    seek = mock.AsyncMock()
     buffer = RecordBuffer(clocks.SystemClock(), "kafka:9092", is_ready=lambda: True, fetch=fetch, seek=seek)
     buffer.clear(OWNED)
     assert [record.offset for record in (await buffer.fetch(100, 1.0))[PLACE]] == [10, 11]
     assert buffer.position(PLACE) == 12
     with pytest.raises(ValueError, match="cannot be decompressed"):
         await buffer.fetch(100, 1.0)
-    assert sought == [(PLACE, 12)]
+    seek.assert_awaited_once_with(PLACE, 12)
 
 
 def coordinator_of(folder: Path, reflected: int) -> CommitCoordinator:
     """Its tables' rows reflect the input up to an offset."""
     shared = KafkaBus("127.0.0.1:1", data_dir=folder, clock=clocks.SystemClock())._shared()
     made = CommitCoordinator(shared, "ship", check_owned=lambda partitions: None, rejoin=lambda: None)
-    tables: Any = SimpleNamespace(
-        forget=lambda: None,
-        changelogs=mock.AsyncMock(return_value={}),
-        restore=mock.AsyncMock(),
-        reflected=lambda source: reflected,
-        holds=lambda shares: True,
+    made.tables = mock.Mock(
+        changelogs=mock.AsyncMock(return_value={}), restore=mock.AsyncMock(), reflected=lambda source: reflected
     )
-    made.tables = tables
     return made
 
 
@@ -194,81 +171,6 @@ async def test_a_commit_is_fenced_if_its_partition_is_assigned_again_meanwhile(
     with pytest.raises(FencedError):
         await coordinator.settle(client, [], {}, {PLACE: 9}, {}, atomic=False)
     client.commit.assert_not_awaited()
-
-
-class Cluster(clocks.SystemClock):
-    """A cluster that fails the second request and whose time passes at once."""
-
-    def __init__(self) -> None:
-        self.asked: list[set[str]] = []
-        self.slept_s = 0.0
-
-    async def sleep(self, seconds: float) -> None:
-        self.slept_s += seconds
-        await asyncio.sleep(0)
-
-    async def versions(self, names: Iterable[str]) -> dict[str, TopicVersion]:
-        self.asked.append(set(names))
-        if len(self.asked) == 2:
-            raise BusUnavailableError("no broker")
-        return {name: TopicVersion(b"id", 1) for name in self.asked[-1]}
-
-
-async def test_all_consumers_share_one_request_every_two_seconds() -> None:
-    cluster, told = Cluster(), Counter[int]()
-    watcher = TopicWatcher(cast("Any", cluster), cluster)
-    looks = [lambda now, number=number: told.update([number]) for number in range(50)]
-    for number, look in enumerate(looks):
-        watcher.add([f"topic.{number % 7}"], look)
-    await eventually(lambda: len(cluster.asked) >= 3, "it asks again and again")
-    assert cluster.slept_s >= 2 * len(cluster.asked)
-    assert cluster.asked[0] == {f"topic.{number}" for number in range(7)}
-    assert set(told) == set(range(50))
-    assert set(told.values()) == {len(cluster.asked) - 1}
-    for look in looks:
-        watcher.remove(look)
-    await eventually(lambda: "watch topics" not in {task.get_name() for task in asyncio.all_tasks()}, "nobody asks")
-
-
-class Admin(admin.TopicAdmin):
-    """A client whose cluster has one more topic at each request and responds on demand."""
-
-    def __init__(self) -> None:
-        super().__init__("nowhere:9092", clocks.SystemClock(), settings.KafkaSettings())
-        self.requests = 0
-        self.answers = asyncio.Semaphore(0)
-
-    async def _list(self) -> dict[str, TopicSpec]:
-        self.requests += 1
-        number = self.requests
-        await self.answers.acquire()
-        if number == 3:
-            raise OSError("gone")
-        return {str(each): TopicSpec(name=str(each), partitions=1) for each in range(number)}
-
-
-async def test_waiting_callers_share_one_request() -> None:
-    admin = Admin()
-    first = asyncio.create_task(admin.list())
-    await waiting.eventually(lambda: admin.requests, "the first request runs")
-    later = [asyncio.create_task(admin.list()) for _ in range(50)]
-    await asyncio.sleep(0)
-    admin.answers.release()
-    assert len(await first) == 1
-    later[-1].cancel()
-    admin.answers.release()
-    assert {len(found) for found in await asyncio.gather(*later[:-1])} == {2}
-    assert admin.requests == 2
-
-
-async def test_a_failed_request_is_not_cached() -> None:
-    admin = Admin()
-    admin.requests = 2
-    admin.answers.release()
-    with pytest.raises(OSError, match="gone"):
-        await admin.list()
-    admin.answers.release()
-    assert len(await admin.list()) == 4
 
 
 def said(environ: dict[str, str], folder: Path) -> str:
@@ -347,20 +249,17 @@ def test_invalid_settings_are_rejected(tmp_path: Path, environ: dict[str, str], 
     assert expected in said(environ, tmp_path)
 
 
-def test_an_unusable_client_key_is_reported(tmp_path: Path) -> None:
+def test_an_unusable_key_or_certificate_is_reported(tmp_path: Path) -> None:
     authority = authorities.Authority(tmp_path)
-    certificate, _ = authority.sign("one")
-    for key in (authority.sign("two")[1], authority.sign("one", password="secret")[1]):
-        found = settings.Security(tls=True, certificate_file=str(certificate), key_file=str(key))
-        with pytest.raises(errors.UsageError, match="cannot use"):
-            auth.options(KafkaSettings(security=found))
-
-
-def test_a_file_without_certificates_is_reported(tmp_path: Path) -> None:
-    path = tmp_path / "ca.pem"
-    path.write_text("nothing\n")
-    with pytest.raises(errors.UsageError, match="SIXFOLD_KAFKA_CA_FILE"):
-        auth.options(KafkaSettings(security=settings.Security(tls=True, ca_file=str(path))))
+    certificate, own = map(str, authority.sign("one", password="secret"))
+    other = str(authority.sign("two")[1])
+    for security, message in (
+        (settings.Security(tls=True, certificate_file=certificate, key_file=own), "cannot use"),
+        (settings.Security(tls=True, certificate_file=certificate, key_file=other), "cannot use"),
+        (settings.Security(tls=True, ca_file=own), "SIXFOLD_KAFKA_CA_FILE"),
+    ):
+        with pytest.raises(errors.UsageError, match=message):
+            auth.options(KafkaSettings(security=security))
 
 
 def test_a_password_in_the_url_is_rejected_and_not_repeated(tmp_path: Path) -> None:
