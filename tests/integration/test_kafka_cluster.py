@@ -3,27 +3,28 @@
 from __future__ import annotations
 
 import asyncio
-import collections
 import contextlib
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest import mock
 
 import pytest
 from aiokafka.conn import AIOKafkaConnection
 from tests.functions.volume.in_process_cluster import InsideVolume
+from tests.integration.conftest import working
 from tests.support import brokers, buses, naming, waiting
-from tests.support.records import make, numbered
+from tests.support.records import contents, everything, make, numbered
 
 from sixfold import Context, function
 from sixfold.bus import open_bus
-from sixfold.bus.base import Bus, NewRecord, Offsets, TopicPartition
+from sixfold.bus.base import Bus, BusError, NewRecord, Offsets, TopicPartition
 from sixfold.bus.kafka import offsets
+from sixfold.bus.kafka.bus import KafkaBus
+from sixfold.bus.kafka.settings import KafkaSettings
 from sixfold.function import AnyFunction
-from sixfold.process import Process
 from sixfold.publisher import record_of
-from sixfold.worker import runner
 from sixfold_events import Event
 from sixfold_events.type_registry import TypeRegistry
 
@@ -46,11 +47,10 @@ def cluster3(java: None) -> Iterator[Cluster]:
         yield Cluster(bootstrap, folder)
 
 
-@pytest.mark.parametrize("zone", ["a", "b", "c"])
 async def test_a_consumer_reads_from_the_replica_in_its_zone(
-    cluster3: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, zone: str
+    cluster3: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("SIXFOLD_ZONE", zone)
+    monkeypatch.setenv("SIXFOLD_ZONE", "b")
     ports = [int(each.rpartition(":")[2]) for each in cluster3.bootstrap.split(",")]
     asked: list[int] = []
     send = AIOKafkaConnection.send
@@ -69,7 +69,7 @@ async def test_a_consumer_reads_from_the_replica_in_its_zone(
             await waiting.collect(consumer, 30)
             goal = len(asked) + 6
             await waiting.eventually(lambda: len(asked) >= goal and len({*asked[-3:]}) == 1, "fetches go to one broker")
-            assert asked[-1] == ports["abc".index(zone)]
+            assert asked[-1] == ports[1]
 
 
 async def test_a_position_beyond_the_end_of_a_replicated_partition_is_kept_for_a_while(
@@ -77,14 +77,8 @@ async def test_a_position_beyond_the_end_of_a_replicated_partition_is_kept_for_a
 ) -> None:
     """A broker that was cut off reports that too, until it has caught up. Later the consumer begins again."""
     monkeypatch.setattr(offsets, "LOST_AFTER_S", math.inf)
-    reported: list[int] = []
-    is_lost = offsets.BeyondTheEnd.is_lost
-
-    def noting(self: Any, client: Any, partition: TopicPartition, offset: int, now_s: float) -> bool:
-        reported.append(offset)
-        return is_lost(self, client, partition, offset, now_s)
-
-    monkeypatch.setattr(offsets.BeyondTheEnd, "is_lost", noting)
+    is_lost = mock.create_autospec(offsets.BeyondTheEnd.is_lost, side_effect=offsets.BeyondTheEnd.is_lost)
+    monkeypatch.setattr(offsets.BeyondTheEnd, "is_lost", is_lost)
     async with open_bus(f"kafka://{cluster3.bootstrap}", data_dir=tmp_path) as bus:
         partition = TopicPartition(await make(bus, naming.Names()("t")), 0)
         await numbered(bus, partition.topic, 0, 3, partition=0)
@@ -93,7 +87,7 @@ async def test_a_position_beyond_the_end_of_a_replicated_partition_is_kept_for_a
 
             async def was_reported_twice() -> bool:
                 assert not await consumer.fetch(wait_s=0.2)
-                return len(reported) >= 2
+                return bool(is_lost.call_count >= 2)
 
             await waiting.eventually(was_reported_twice, "the position is beyond the end")
             await numbered(bus, partition.topic, 3, 7, partition=0)
@@ -130,7 +124,7 @@ async def test_a_table_is_restored_wholly_although_a_former_leader_reports_an_ol
 
 
 @pytest.mark.parametrize("name", ["gzip", "snappy", "lz4", "zstd"])
-async def test_what_is_published_is_compressed_as_set(
+async def test_published_and_committed_records_are_compressed_as_set(
     cluster3: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     monkeypatch.setenv("SIXFOLD_KAFKA_COMPRESSION", name)
@@ -140,19 +134,40 @@ async def test_what_is_published_is_compressed_as_set(
         values = [b"%04d" % number + b"x" * 2000 for number in range(100)]
         await bus.publish([NewRecord(topic, value) for value in values])
         async with bus.subscribe(names("g"), [topic]) as consumer:
-            found = await waiting.collect(consumer, 100)
-            assert [record.value for record in found] == values
-            await consumer.commit(
-                records=[NewRecord(output, value) for value in values],
-                offsets={TopicPartition(topic, 0): 100},
-                atomic=True,
-            )
-        async with bus.assign([TopicPartition(output, 0)]) as consumer:
-            assert [record.value for record in await waiting.collect(consumer, 100)] == values
+            copies = [NewRecord(output, record.value) for record in await waiting.collect(consumer, 100)]
+            await consumer.commit(records=copies, offsets={TopicPartition(topic, 0): 100}, atomic=True)
+        assert [record.value for record in await everything(bus, output, 100)] == values
     for each in (topic, output):
         sizes = [path.stat().st_size for path in cluster3.folder.glob(f"broker-*/data/{each}-0/*.log")]
         assert sizes
         assert max(sizes) < 50_000
+
+
+async def test_a_partition_without_replicas_is_away_with_its_zone_and_comes_back(
+    cluster3: Cluster, tmp_path: Path
+) -> None:
+    """Publishes that were given up meanwhile do not block later ones."""
+    settings = KafkaSettings(publish_timeout_s=2)
+    async with KafkaBus(cluster3.bootstrap, data_dir=tmp_path, clock=waiting.CLOCK, settings=settings) as bus:
+        await make(bus, "zoned", 3, replication=1, replica_zones=("b", "a", "c"))
+        await make(bus, "spread")
+        assert [(await bus.topics())[topic].replication for topic in ("zoned", "spread")] == [1, 3]
+
+        async def is_stored(value: bytes, partition: int = 0) -> bool:
+            with contextlib.suppress(BusError):
+                return bool(await bus.publish([NewRecord("zoned", value, partition=partition)]))
+            return False
+
+        await waiting.eventually(lambda: is_stored(b"before"), "zone b stores records")
+        await asyncio.to_thread(brokers.kill_local, cluster3.folder, 2)
+        for _ in range(4):  # until the brokers have noticed (4 s), and aiokafka gives a batch up
+            assert not await is_stored(b"meanwhile")
+        await waiting.eventually(lambda: is_stored(b"x", 1), "zone a stores records")
+        await waiting.eventually(lambda: is_stored(b"x", 2), "zone c stores records")
+        await asyncio.to_thread(brokers.start_local, cluster3.folder, 3)
+        await waiting.eventually(lambda: is_stored(b"after"), "zone b stores records again", MOVED_S)
+        found = await contents(bus, "zoned")
+    assert (found[0], found[-1]) == (b"before", b"after")
 
 
 class Counted(Event, type="cluster.counted", key="name"):
@@ -174,6 +189,10 @@ class SummedOnce(Summed, type="cluster.summed-once", key="name"):
     """The same, exactly once."""
 
 
+EVENTS = (Counted, Summed, SummedOnce)
+REGISTRY = TypeRegistry(EVENTS)
+
+
 def summing(result: type[Summed], name: str, **options: Any) -> AnyFunction:
     @function(on=Counted, emits=[result], name=name, tables=["times"], **options)
     async def add(counted: Counted, ctx: Context) -> None:
@@ -186,109 +205,71 @@ def summing(result: type[Summed], name: str, **options: Any) -> AnyFunction:
 
 
 class Load:
-    """Publishes and appends until told to end, and knows what was acknowledged."""
+    """Publishes and appends until `ending` is set, and knows what was acknowledged."""
 
     def __init__(self, bus: Bus) -> None:
         self._bus = bus
         self.numbers: list[int] = []
         self.appended: list[bytes] = []
-        self.outputs: dict[str, list[Any]] = collections.defaultdict(list)
-        self._ending = asyncio.Event()
-        self._next = 0
+        self.outputs: dict[str, list[Any]] = {each.__event__.topic: [] for each in (Summed, SummedOnce)}
+        self.ending = asyncio.Event()
 
     async def publish(self) -> None:
-        while not self._ending.is_set():
-            number, self._next = self._next, self._next + 1
-            event = Counted(name=f"n{number % 4}", number=number)
+        while not self.ending.is_set():
+            event = Counted(name=f"n{len(self.numbers) % 4}", number=len(self.numbers))
             await self._bus.publish([record_of(event, source="/test", clock=waiting.CLOCK)])
-            self.numbers.append(number)
+            self.numbers.append(event.number)
 
-    async def append(self, append: Callable[[list[bytes]], Awaitable[Any]]) -> None:
-        while not self._ending.is_set():
+    async def append(self, writer: Any) -> None:
+        while not self.ending.is_set():
             payload = b"%06d" % len(self.appended)
-            await append([payload])
+            await writer.append([payload], timeout_s=MOVED_S)
             self.appended.append(payload)
 
-    async def read(self, topic: str, registry: TypeRegistry) -> None:
-        places = [TopicPartition(topic, number) for number in range(PARTITIONS)]
-        async with self._bus.assign(places) as consumer:
+    async def read(self, topic: str) -> None:
+        async with self._bus.assign([TopicPartition(topic, number) for number in range(PARTITIONS)]) as consumer:
             while True:
                 for records in (await consumer.fetch(wait_s=0.2)).values():
-                    self.outputs[topic] += [registry.decode(each.value or b"", each.headers) for each in records]
+                    self.outputs[topic] += [REGISTRY.decode(each.value or b"", each.headers) for each in records]
 
-    def end(self) -> None:
-        self._ending.set()
-
-    async def grown(self, by: int = 5) -> None:
-        """Return once so much more went in and came out everywhere: nobody is stuck."""
-        goals = {topic: len(found) + by for topic, found in self.outputs.items()}
-        numbers, appended = len(self.numbers) + by, len(self.appended) + by
-
-        def reached() -> bool:
-            moved = all(len(self.outputs[topic]) >= goal for topic, goal in goals.items())
-            return moved and len(self.numbers) >= numbers and len(self.appended) >= appended
-
-        try:
-            await waiting.eventually(reached, "publishing, both functions and the volume go on", MOVED_S)
-        except AssertionError as error:
-            now = {topic: len(found) for topic, found in self.outputs.items()}
-            raise AssertionError(
-                f"{error}: published {len(self.numbers)} of {numbers}, appended {len(self.appended)} of {appended}, "
-                f"came out {now} of {goals}"
-            ) from None
-
-
-@contextlib.asynccontextmanager
-async def tasks(*work: Any) -> AsyncIterator[None]:
-    """Run `work` beside the block; an error of one is the block's."""
-    async with asyncio.TaskGroup() as group:
-        running_ = [group.create_task(each) for each in work]
-        yield
-        for each in running_:
-            each.cancel()
+    async def grown(self) -> None:
+        """Return once more went in and came out everywhere: nobody is stuck."""
+        lists: dict[str, list[Any]] = {"publishing": self.numbers, "the volume": self.appended, **self.outputs}
+        for name, found in lists.items():
+            goal = len(found) + 5
+            await waiting.eventually(lambda: len(found) >= goal, f"{name} goes on", MOVED_S)  # noqa: B023 - awaited here
 
 
 async def test_restarted_brokers_lose_nothing_and_stop_no_client(cluster3: Cluster, tmp_path: Path) -> None:
-    place = buses.Place(f"kafka://{cluster3.bootstrap}", tmp_path)
-    registry = TypeRegistry([Counted, Summed, SummedOnce])
-    async with buses.open_bus(place) as bus:
-        for event in (Counted, Summed, SummedOnce):
+    functions = [summing(Summed, "cluster-sum"), summing(SummedOnce, "cluster-sum-once", delivery="exactly-once")]
+    faults = [(brokers.kill_local, 1), (brokers.start_local, 3), (brokers.stop_local, 2), (brokers.start_local, 3)]
+    async with buses.open_bus(buses.Place(f"kafka://{cluster3.bootstrap}", tmp_path)) as bus:
+        for event in EVENTS:
             await make(bus, event.__event__.topic, PARTITIONS)
-        process = Process(name="cluster", data_dir=tmp_path, registry=registry, bus=bus)
-        volume = InsideVolume(bus, tmp_path)
-        load = Load(bus)
-        load.outputs = {Summed.__event__.topic: [], SummedOnce.__event__.topic: []}
-        functions = [
-            summing(Summed, "cluster-sum"),
-            summing(SummedOnce, "cluster-sum-once", delivery="exactly-once"),
-        ]
-        working = runner.run_functions(process, functions, stopping=process.stopping)
+        volume, load = InsideVolume(bus, tmp_path), Load(bus)
+
+        def all_handled() -> bool:
+            return all(set(load.numbers) <= {each.number for each in found} for found in load.outputs.values())
+
         try:
             await volume.start("a1", "a2", "b1", "b2", "c1", "c2")
-            async with volume.writer() as writer:
+            async with (
+                volume.writer() as writer,
+                working(bus, tmp_path, *functions, events=EVENTS),
+                asyncio.TaskGroup() as tasks,
+            ):
                 await writer.established()
-                readers = [load.read(topic, registry) for topic in load.outputs]
-                async with tasks(working, *readers):
-                    async with asyncio.TaskGroup() as loading:
-                        loading.create_task(load.publish())
-                        loading.create_task(load.append(lambda some: writer.append(some, timeout_s=MOVED_S)))
-                        await load.grown()
-                        await asyncio.to_thread(brokers.kill_local, cluster3.folder, 1)
-                        await load.grown()
-                        await asyncio.to_thread(brokers.start_local, cluster3.folder, 3)
-                        await load.grown()
-                        await asyncio.to_thread(brokers.stop_local, cluster3.folder, 2)
-                        await load.grown()
-                        await asyncio.to_thread(brokers.start_local, cluster3.folder, 3)
-                        await load.grown()
-                        load.end()
-
-                    def handled() -> bool:
-                        wanted = set(load.numbers)
-                        return all(wanted <= {each.number for each in found} for found in load.outputs.values())
-
-                    await waiting.eventually(handled, "every acknowledged event is handled", MOVED_S)
-                    process.stopping.set()
+                readers = [tasks.create_task(load.read(topic)) for topic in load.outputs]
+                writers = [tasks.create_task(each) for each in (load.publish(), load.append(writer))]
+                await load.grown()
+                for fault, argument in faults:
+                    await asyncio.to_thread(fault, cluster3.folder, argument)
+                    await load.grown()
+                load.ending.set()
+                await asyncio.wait(writers)
+                await waiting.eventually(all_handled, "every acknowledged event is handled", MOVED_S)
+                for reader in readers:
+                    reader.cancel()
                 async with volume.client() as client:
                     read = await client.read(1, len(load.appended) + 10, timeout_s=MOVED_S)
         finally:

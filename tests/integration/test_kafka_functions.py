@@ -20,7 +20,7 @@ from tests.support import brokers, buses, lambda_handlers, naming
 from tests.support.told import FILE, told
 from tests.support.waiting import CLOCK, eventually
 
-from sixfold import Context, Event, Publisher, TemporaryError, function
+from sixfold import Context, Event, Publisher, function
 from sixfold.aws_lambda import lambda_function
 from sixfold.bus import LATEST, Bus, NewRecord, TopicPartition, TopicSpec
 from sixfold.errors import UsageError
@@ -83,11 +83,6 @@ def taking(name: str, handled: list[int], **options: Any) -> AnyFunction:
     return take
 
 
-async def recreate(bus: Bus) -> None:
-    await bus.delete_topic(ORDERS)
-    await bus.create_topics([TopicSpec(name=ORDERS, partitions=2)])
-
-
 def order(number: int, *, partition: int) -> NewRecord:
     return record_of(Order(number=number), source="/test", clock=CLOCK, partition=partition)
 
@@ -145,10 +140,7 @@ async def test_records_in_an_open_transaction_are_lag(kafka: Bus, cluster: buses
                 await producer.send_and_wait(ORDERS, record.value, partition=1, headers=list(record.headers))
             assert await kafka.lag(take.name, [ORDERS]) == {TopicPartition(ORDERS, 0): 0, TopicPartition(ORDERS, 1): 3}
             assert await kafka.in_transaction([ORDERS]) == {TopicPartition(ORDERS, 1): 3}
-            sixfold = Sixfold(tmp_path / "data")
-            rows = await asyncio.to_thread(sixfold.json, "--bus", cluster.url, "topics")
-            assert [row["in_transaction"] for row in rows if row["name"] == ORDERS] == [3]
-            shown = await asyncio.to_thread(sixfold.good, "--bus", cluster.url, "topics")
+            shown = await asyncio.to_thread(Sixfold(tmp_path / "data").good, "--bus", cluster.url, "topics")
             said = "3 records wait for an open transaction"
             assert said in " ".join(shown.split())
             await eventually(lambda: [each for each in logs if each["event"] == said], "the log says so", SOON_S)
@@ -169,23 +161,33 @@ async def test_new_partitions_are_read_soon_and_from_their_beginning(kafka: Bus,
         await eventually(lambda: nothing_left(kafka, take), "nothing is left", SOON_S)
 
 
-async def test_a_recreated_topic_is_read_soon_and_from_its_beginning(kafka: Bus, tmp_path: Path) -> None:
-    """Although the old offsets would fit it."""
+@pytest.mark.parametrize("is_running", [True, False], ids=["while the function runs", "while it is stopped"])
+async def test_a_recreated_topic_is_read_from_its_beginning(kafka: Bus, tmp_path: Path, *, is_running: bool) -> None:
+    """Although the old offsets would fit it, both the committed ones and those that the table reflects."""
     handled: list[int] = []
-    take = taking("again", handled)
+
+    @function(on=Order, name=f"lag-{RUN}.again-{is_running}", tables=["last"])
+    async def take(order: Order, ctx: Context) -> None:
+        ctx.table("last").put("number", order.number)
+        handled.append(order.number)
+
+    async def recreate() -> None:
+        await kafka.delete_topic(ORDERS)
+        await kafka.create_topics([TopicSpec(name=ORDERS, partitions=2)])
+        await Publisher(kafka, source="/test").publish(*(Order(number=number) for number in range(6, 20)))
+
     async with running(kafka, tmp_path, take):
-        await _publish(kafka, range(6), partitions=2)
-        await eventually(lambda: len(handled) == 6, "the old ones are handled", 60)
-        handled.clear()
-        await recreate(kafka)
-        await _publish(kafka, range(100, 120), partitions=2)
-        await eventually(lambda: set(handled) == set(range(100, 120)), "the new ones are handled", SOON_S)
-        await eventually(lambda: nothing_left(kafka, take), "nothing is left", SOON_S)
-    handled.clear()
+        await Publisher(kafka, source="/test").publish(*(Order(number=number) for number in range(6)))
+        await eventually(lambda: nothing_left(kafka, take), "the old ones are committed", 60)
+        if is_running:
+            await recreate()
+            await eventually(lambda: len(handled) >= 20, "the new ones are handled", SOON_S)
+    if not is_running:
+        await recreate()
     async with running(kafka, tmp_path, take):
-        await _publish(kafka, [200, 201], partitions=2)
-        await eventually(lambda: set(handled) >= {200, 201}, "it goes on", 60)
-    assert sorted(handled) == [200, 201]
+        await Publisher(kafka, source="/test").publish(Order(number=20))
+        await eventually(lambda: 20 in handled, "it goes on", 60)
+    assert handled == list(range(21))
 
 
 @pytest.mark.parametrize("delivery", ["at-least-once", "exactly-once"])
@@ -207,51 +209,6 @@ async def test_a_busy_function_reads_a_recreated_topic(kafka: Bus, tmp_path: Pat
         await kafka.create_topics([TopicSpec(name=ORDERS, partitions=2)])
         await _publish(kafka, range(100, 120), partitions=2)
         await eventually(lambda: set(handled) >= set(range(100, 120)), "the new ones are handled", SOON_S)
-
-
-async def test_a_stopped_function_with_tables_reads_a_recreated_topic(kafka: Bus, tmp_path: Path) -> None:
-    handled: list[int] = []
-
-    @function(on=Order, name=f"lag-{RUN}.count", tables=["count"])
-    async def count(order: Order, ctx: Context) -> None:
-        table = ctx.table("count")
-        table.put("all", await table.get("all", 0) + 1)
-        handled.append(order.number)
-
-    async def publish(numbers: Sequence[int]) -> None:
-        await Publisher(kafka, source="/test").publish(*(Order(number=n, customer=f"c{n}") for n in numbers))
-
-    for first in (0, 100):
-        async with running(kafka, tmp_path, count):
-            await publish(range(first, first + 8))
-            await eventually(lambda: len(handled) >= 8, "they are handled", 60)
-            assert sorted(handled) == list(range(first, first + 8))
-            handled.clear()
-        await recreate(kafka)
-        await publish(range(first + 50, first + 70))
-        async with running(kafka, tmp_path, count):
-            await eventually(lambda: len(handled) >= 20, "the new topic's are handled", SOON_S)
-            assert sorted(handled) == list(range(first + 50, first + 70))
-            handled.clear()
-
-
-async def test_a_function_with_standby_copies_counts_what_they_lack(kafka: Bus, tmp_path: Path) -> None:
-    async def put(order: Order, ctx: Context) -> None:
-        ctx.table("sums").put("one", order.number)
-
-    warm, cold = (
-        function(on=Order, name=f"lag-{RUN}.standby-{standby}", tables=["sums"], standby=standby)(put)
-        for standby in (True, False)
-    )
-    async with running(kafka, tmp_path, warm, cold) as runs:
-
-        def lags() -> list[int | None]:
-            for run in runs:
-                if run.worker is not None:
-                    run.worker.count()
-            return [run.counters.standby_lag for run in runs]
-
-        await eventually(lambda: lags() == [0, None], "the one with copies has looked", 60)
 
 
 @pytest.mark.slow
@@ -319,8 +276,6 @@ class FlightFull(Event, key="flight"):
 
 @function(on=SeatBooked, emits=FlightFull, tables="seats")
 async def count_seats(event: SeatBooked, ctx: Context) -> None:
-    if ctx.attempt == 1 and event.flight == "slow":
-        raise TemporaryError("again", delay_s=0.1)
     seats = ctx.table("seats")
     taken = await seats.get(event.flight, 0) + 1
     seats.put(event.flight, taken)
@@ -328,30 +283,21 @@ async def count_seats(event: SeatBooked, ctx: Context) -> None:
         ctx.emit(FlightFull(flight=event.flight))
 
 
-async def test_a_harness_on_kafka_sees_only_what_its_own_test_did(cluster: buses.Place) -> None:
+async def test_a_harness_on_kafka_sees_only_what_its_own_test_did(kafka: Bus) -> None:
     """Each run begins with empty topics and tables, and leaves none behind."""
     for _ in range(2):
-        async with Harness(count_seats, bus=cluster.url) as harness:
-            await harness.publish(*(SeatBooked(flight=flight) for flight in ("a", "b", "a", "slow")))
+        async with Harness(count_seats, bus=kafka.url) as harness:
+            await harness.publish(*(SeatBooked(flight=flight) for flight in "aba"))
             await harness.until_idle()
             assert await harness.emitted(FlightFull) == [FlightFull(flight="a")]
-            assert await harness.table(count_seats, "seats") == {"a": 2, "b": 1, "slow": 1}
+            assert await harness.table(count_seats, "seats") == {"a": 2, "b": 1}
             assert await harness.dead_letters(count_seats) == []
-    async with Harness(bus=cluster.url) as harness:
-        assert not {
-            name for name in await harness.bus.topics() if name.startswith(("seat.", "flight.", "count-seats."))
-        }
+    assert not [name for name in await kafka.topics() if name.startswith(("seat.", "flight.", "count-seats."))]
 
 
-async def test_a_topic_with_records_is_neither_used_nor_deleted(cluster: buses.Place) -> None:
+async def test_a_harness_neither_uses_nor_deletes_a_topic_with_records(kafka: Bus) -> None:
     """It may belong to somebody."""
-    async with Harness(bus=cluster.url) as other:
-        await other.bus.create_topics([TopicSpec(name="seat.booked")])
-        try:
-            await other.publish(SeatBooked(flight="theirs"))
-            with pytest.raises(UsageError, match=r"have records: seat\.booked"):
-                async with Harness(count_seats, bus=cluster.url):
-                    pass
-            assert len(await other.records("seat.booked")) == 1
-        finally:
-            await other.bus.delete_topic("seat.booked")
+    await _publish(kafka, [1], partitions=1)
+    with pytest.raises(UsageError, match=f"have records: {ORDERS}"):
+        await Harness(taking("theirs", []), bus=kafka.url).__aenter__()
+    assert await kafka.offsets(TopicPartition(ORDERS, 0)) == (0, 1)

@@ -1,4 +1,4 @@
-"""Secured clusters: every way in works for all that the bus does, and every way that is barred says why.
+"""Secured clusters: each kind of authentication works for all that the bus does, and each failure says why.
 
 The ACLs that the declarations give are enough for a function, and no more than enough.
 """
@@ -111,7 +111,7 @@ CLIENT = {"CLIENT_ID": "sixfold", "CLIENT_SECRET": "clients-secret"}
     ],
     ids=lambda each: each if isinstance(each, str) else next(iter(each.values())),
 )
-async def test_every_way_in_lets_every_client_in(
+async def test_each_kind_of_authentication_works_for_every_client(
     broker: secured.Secured,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -133,15 +133,6 @@ async def test_every_way_in_lets_every_client_in(
     assert asked == ([(known, b"grant_type=client_credentials&scope=kafka")] if "TOKEN_URL" in settings else [])
     assert "MetadataRequest" in caplog.text
     assert not any(secret in caplog.text for secret in SECRETS)
-
-
-async def test_the_file_in_the_data_folder_says_the_same(broker: secured.Secured, tmp_path: Path) -> None:
-    path = tmp_path / "kafka.toml"
-    path.write_text(
-        f'ca_file = "{broker.authority.certificate}"\nuser = "{secured.ROOT}"\npassword = "{secured.ROOT_PASSWORD}"\n'
-    )
-    path.chmod(0o600)
-    await round_trip(broker.at("TLS"), tmp_path)
 
 
 async def refused(bootstrap: str, folder: Path) -> str:
@@ -182,7 +173,7 @@ OURS, STRANGER = {"CA_FILE": "{ours}"}, {"CERTIFICATE_FILE": "{certificate}", "K
         ("MUTUAL", {"TLS": "true", **OURS, **STRANGER}, ("rejects the certificate in {certificate}",)),
     ],
 )
-async def test_why_there_is_no_way_in_is_said(
+async def test_a_failed_authentication_says_why(
     broker: secured.Secured,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -201,7 +192,7 @@ async def test_why_there_is_no_way_in_is_said(
     assert [each for each in said if each.format(**files) not in found] == [], found
 
 
-async def test_a_token_that_is_refused_or_cannot_be_had_is_said(
+async def test_a_rejected_or_missing_token_is_reported(
     broker: secured.Secured, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     setting(monkeypatch, {"CA_FILE": broker.authority.certificate})
@@ -226,7 +217,7 @@ def showing(paths: Iterable[Path]) -> list[Path]:
     return [path for path in paths if any(secret in path.read_text(errors="replace") for secret in SECRETS)]
 
 
-async def test_the_processes_of_up_inherit_the_way_in(
+async def test_the_processes_of_up_inherit_the_credentials_and_show_none(
     broker: secured.Secured, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     setting(monkeypatch, {**PASSWORD, "CA_FILE": broker.authority.certificate})
@@ -244,12 +235,12 @@ async def test_the_processes_of_up_inherit_the_way_in(
     assert showing(logs) == []
 
 
-def test_the_command_line_says_why_and_shows_no_secret(
-    broker: secured.Secured, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    setting(monkeypatch, {**PASSWORD, "PASSWORD": "not-the-password", "CA_FILE": broker.authority.certificate})
-    said = Sixfold(tmp_path / "data").bad("--bus", f"kafka://{broker.at('TLS')}", "topics", "list", code=1)
-    assert f"rejects user {secured.ROOT!r}" in " ".join(said.split())
+def test_the_command_line_uses_the_settings_file_and_shows_no_secret(broker: secured.Secured, tmp_path: Path) -> None:
+    path = tmp_path / "kafka.toml"
+    path.write_text(f'ca_file = "{broker.authority.certificate}"\nuser = "alice"\npassword = "not-the-password"\n')
+    path.chmod(0o600)
+    said = Sixfold(tmp_path).bad("--bus", f"kafka://{broker.at('TLS')}", "topics", "list", code=1)
+    assert "rejects user 'alice'" in " ".join(said.split())
     assert "not-the-password" not in said
 
 
@@ -299,13 +290,9 @@ async def answers(broker: secured.Secured, count: int) -> list[Any]:
     consumer = AIOKafkaConsumer(
         "acl.answered", auto_offset_reset="earliest", isolation_level="read_committed", **broker.admin
     )
-    async with consumer:
-        found: list[Any] = []
-        async with asyncio.timeout(waiting.DEADLINE_S):
-            while len(found) < count:
-                record = await consumer.getone()
-                found.append(registry.decode(record.value, record.headers))
-        return found
+    async with consumer, asyncio.timeout(waiting.DEADLINE_S):
+        records = [await consumer.getone() for _ in range(count)]
+    return [registry.decode(record.value, record.headers) for record in records]
 
 
 async def test_a_function_works_under_its_acls_and_can_do_nothing_else(
@@ -323,11 +310,7 @@ async def test_a_function_works_under_its_acls_and_can_do_nothing_else(
         async with working(bus, tmp_path, answer, events=[Asked, Answered]):
             for name in ("a", "b", "a"):
                 await ask(guarded, name)
-            assert sorted((each.name, each.times) for each in await answers(guarded, 3)) == [
-                ("a", 1),
-                ("a", 2),
-                ("b", 1),
-            ]
+            assert [(each.name, each.times) for each in await answers(guarded, 3)] == [("a", 1), ("b", 1), ("a", 2)]
             reports = TopicPartition(topics.REPORTS.name, 0)
 
             async def reported() -> bool:

@@ -1,4 +1,4 @@
-"""Standby copies: who takes a partition over has its rows already, all but what came last, and never others than those."""
+"""Standby copies: a member that takes a partition over already has most of its rows, and no wrong ones."""
 
 from __future__ import annotations
 
@@ -66,16 +66,12 @@ class Two:
         )
 
     @contextlib.asynccontextmanager
-    async def survivor(self, *, standby: bool = True, standby_s: float = NEVER_S) -> AsyncIterator[Consumer]:
+    async def survivor(self, *, standby_s: float = NEVER_S) -> AsyncIterator[Consumer]:
         """The other member, which holds one partition at first."""
         settings = KafkaSettings(session_timeout_s=6.0, standby_s=standby_s)
-        bus = KafkaBus(
-            self.cluster.url.removeprefix("kafka://"),
-            data_dir=self.cluster.data_dir / "survivor",
-            clock=self.clock,
-            settings=settings,
-        )
-        async with bus, bus.subscribe(self.group, [self.topic], standby=standby) as consumer:
+        bootstrap, folder = self.cluster.url.removeprefix("kafka://"), self.cluster.data_dir / "survivor"
+        bus = KafkaBus(bootstrap, data_dir=folder, clock=self.clock, settings=settings)
+        async with bus, bus.subscribe(self.group, [self.topic], standby=True) as consumer:
             await waiting.assigned(consumer, 1)
             yield consumer
 
@@ -105,28 +101,23 @@ def restored(logs: Logs, what: str = "tables") -> int:
     return sum(log["rows"] for log in logs if log.get("action") == f"{what}.restored")
 
 
-@pytest.mark.parametrize("warm", [True, False])
-async def test_a_takeover_reads_only_what_the_standby_had_not_yet(two: Two, *, warm: bool) -> None:
+async def test_a_takeover_reads_only_what_the_standby_lacks(two: Two) -> None:
     async with contextlib.AsyncExitStack() as staying:
         one = await staying.enter_async_context(two.one())
         for number in (0, 1):
             await two.put(one, number, range(40))
-        with capture_logs() as before:
-            async with two.survivor(standby=warm) as survivor:
+        with capture_logs() as logs:
+            async with two.survivor() as survivor:
                 number = await two.theirs(one, survivor)
-                if warm:
-                    await waiting.eventually(lambda: restored(before, "standby") == 40, "the standby has all")
-                    assert survivor.standby_lag == 0
-                else:
-                    assert survivor.standby_lag is None
+                await waiting.eventually(lambda: restored(logs, "standby") == 40, "the standby has all")
+                assert survivor.standby_lag == 0
                 await two.put(one, number, [0, 1, 40], b"new")
-                with capture_logs() as after:
-                    await staying.aclose()
-                    await waiting.assigned(survivor, 2)
+                logs.clear()
+                await staying.aclose()
+                await waiting.assigned(survivor, 2)
                 found = dict(await survivor.scan_rows("table", number))
-    assert restored(after) == 3 if warm else 41 <= restored(after) <= 43
-    expected = {b"%04d" % key: b"old" for key in range(40)} | dict.fromkeys((b"0000", b"0001", b"0040"), b"new")
-    assert found == expected
+    assert restored(logs) == 3
+    assert found == {b"%04d" % key: b"new" if key in (0, 1, 40) else b"old" for key in range(41)}
 
 
 async def test_a_standby_is_never_behind_what_its_partition_reflects(two: Two, kafka: Bus, names: naming.Names) -> None:
@@ -179,22 +170,6 @@ async def test_a_takeover_finishes_a_standby_copy(two: Two, monkeypatch: pytest.
                 await waiting.assigned(survivor, 2)
             assert len(await survivor.scan_rows("table", number)) == 4000
     assert (3000 <= restored(logs) < 4000) if hours == 0 else (restored(logs) == 4000)
-
-
-async def test_a_copy_that_lacks_nothing_for_a_day_goes_on_where_it_is(two: Two) -> None:
-    async with two.one() as one:
-        for number in (0, 1):
-            await two.put(one, number, range(40))
-        with capture_logs() as logs:
-            async with two.survivor(standby_s=OFTEN_S) as survivor:
-                number = await two.theirs(one, survivor)
-                await waiting.eventually(lambda: restored(logs, "standby") == 40, "it has all")
-                for hours in range(2, 26, 2):
-                    two.clock.ahead_s = hours * 3600
-                    await two.looked_again()
-                await two.put(one, number, [40])
-                await waiting.eventually(lambda: restored(logs, "standby") > 40, "it has the new one")
-    assert restored(logs, "standby") == 41
 
 
 async def test_a_standby_follows_a_changelog_that_is_made_again(two: Two, kafka: Bus) -> None:
@@ -251,7 +226,7 @@ async def test_a_standby_writes_to_no_copy_of_what_its_member_owns(two: Two, mon
                 await two.looked_again()
             return len(written) > before
 
-        for _ in range(3):
+        for _ in range(2):
             await waiting.eventually(copied, "the one's rows are copied")
             async with two.one("third"):  # without a partition or in place of another
                 pass

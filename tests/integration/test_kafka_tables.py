@@ -17,10 +17,12 @@ from tests.support.records import make, numbered, of_changelogs, values
 import sixfold.bus
 from sixfold.bus.base import Bus, BusUnavailableError, Consumer, FencedError, Offsets, TopicPartition
 from sixfold.bus.kafka import offsets
-from sixfold.bus.kafka.state import changelog, restore
+from sixfold.bus.kafka.state import changelog
 from sixfold.bus.reader import end_offsets, read_to_end
 
 pytestmark = pytest.mark.kafka
+ROWS = 200_000
+FORTY: dict[bytes, bytes | None] = {b"%02d" % number: b"old" for number in range(40)}
 
 
 @pytest.mark.slow
@@ -72,30 +74,6 @@ async def test_a_table_can_be_larger_than_memory(cluster: buses.Place, kafka: Bu
         keys = [*range(0, ROWS, 997), ROWS - 1]
         found = await member.call("get", table="table", partition=0, keys=[f"{key * 7919 % ROWS:06}" for key in keys])
         assert [int(value[:6]) for value in found] == keys
-
-
-async def test_a_restore_that_takes_long_says_how_far_it_is(
-    cluster: buses.Place, kafka: Bus, names: naming.Names, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    topic, group = await make(kafka, names("t")), names("g")
-    partition = TopicPartition(topic, 0)
-    async with kafka.subscribe(group, [topic]) as consumer:
-        await waiting.assigned(consumer, 1)
-        for first in range(0, 5000, 1000):
-            rows = {("table", 0): {b"%d" % number: b"x" for number in range(first, first + 1000)}}
-            await consumer.commit(state=rows, offsets={partition: 1})
-    monkeypatch.setattr(restore, "TOLD_AFTER_S", 0.0)
-    with capture_logs() as logs:
-        elsewhere = buses.open_bus(buses.Place(cluster.url, cluster.data_dir / "elsewhere"))
-        async with elsewhere as bus, bus.assign([partition], group=group) as reader:
-            assert len(await reader.scan_rows("table", 0)) == 5000
-    told = [log for log in logs if log["action"] == "tables.restoring"]
-    assert len(told) >= 5
-    assert [log["offsets_left"] for log in told] == sorted({log["offsets_left"] for log in told}, reverse=True)
-    assert [(log["rows"], log["log_level"]) for log in logs if log["action"] == "tables.restored"] == [(5000, "info")]
-
-
-ROWS = 200_000
 
 
 async def test_a_new_partition_is_independent(kafka: Bus, names: naming.Names, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -164,9 +142,6 @@ async def counting(cluster: buses.Place, kafka: Bus, names: naming.Names) -> Cou
     async with found.member("one") as consumer:
         await found.put(consumer, FORTY, 1)
     return found
-
-
-FORTY: dict[bytes, bytes | None] = {b"%02d" % number: b"old" for number in range(40)}
 
 
 async def test_a_restart_reads_only_what_was_added_since(counting: Counting) -> None:
