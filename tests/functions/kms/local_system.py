@@ -8,6 +8,7 @@ import dataclasses
 import json
 import os
 import socket
+import ssl
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
@@ -43,6 +44,8 @@ E = TypeVar("E", bound=Event)
 ISSUER = "local"
 AUDIENCE = "sixfold"
 CAPABILITIES = (identity_capability, kms_capability)
+NO_CERTIFICATES = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+"""For clients of plain HTTP: loading the machine's certificates for each one costs more than its calls."""
 
 
 def document(*statements: Mapping[str, Any]) -> str:
@@ -88,7 +91,9 @@ class System:
         if operator:
             token = credentials.token(self.data_dir / credentials.FOLDER / credentials.BOOTSTRAP)
             headers["Authorization"] = f"Bearer {token}"
-        return httpx.AsyncClient(base_url=self.url, headers=headers, trust_env=False, timeout=30)
+        return httpx.AsyncClient(
+            base_url=self.url, headers=headers, trust_env=False, timeout=30, verify=NO_CERTIFICATES
+        )
 
     async def issuer(self) -> None:
         jwks = development_issuer.create(self.data_dir, ISSUER)

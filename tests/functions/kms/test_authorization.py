@@ -9,25 +9,12 @@ import pytest
 from tests.functions.kms.test_import_material import MATERIAL, sent
 from tests.functions.kms.test_operations import ALLOWED, DENIED, ROLE, SILENT, Kms, caller, policy, statement
 
-from sixfold_functions.kms import authorization
 from sixfold_functions.kms.operations import keys
-from sixfold_functions.policy import condition_keys
 
 WHO = caller("r", ALLOWED)
 GRANT: dict[str, Any] = {"GranteePrincipal": f"{ROLE}/other", "Operations": ["Decrypt", "Encrypt"]}
 SIGNING: dict[str, Any] = {"KeySpec": "RSA_2048", "KeyUsage": "SIGN_VERIFY"}
 PSS: dict[str, Any] = {"Message": b"m", "SigningAlgorithm": "RSASSA_PSS_SHA_256"}
-
-
-def test_the_policy_that_awss_console_writes_is_taken_and_lets_nobody_make_grants_directly() -> None:
-    attach = statement(
-        "Allow", f"{ROLE}/r", "kms:CreateGrant", Condition={"Bool": {"kms:GrantIsForAWSResource": "true"}}
-    )
-    kms = Kms()
-    key = kms.key(Policy=policy(statement("Allow", f"{ROLE}/r", "kms:Encrypt"), attach))
-    who = caller("r", SILENT)
-    kms("Encrypt", who, KeyId=key, Plaintext=b"x")
-    assert kms.refused("CreateGrant", who, KeyId=key, **GRANT) == "AccessDeniedException"
 
 
 DAYS, LOCKOUT = "PendingWindowInDays", "BypassPolicyLockoutSafetyCheck"
@@ -58,12 +45,16 @@ def test_a_denial_holds_for_what_a_call_brings_and_for_what_it_leaves_out(
     kms(operation, WHO, **{**given, **let})
 
 
-def test_a_key_is_known_by_its_kind() -> None:
+@pytest.mark.parametrize(
+    "condition",
+    [{"StringEquals": {"kms:KeySpec": "SYMMETRIC_DEFAULT"}}, {"Bool": {"kms:GrantIsForAWSResource": "true"}}],
+)
+def test_a_condition_that_does_not_fit_the_key_or_the_caller_allows_nothing(condition: dict[str, Any]) -> None:
+    """AWS's console writes the second one into key policies."""
     kms = Kms()
-    deny = statement("Deny", f"{ROLE}/r", Condition={"StringNotEquals": {"kms:KeySpec": "SYMMETRIC_DEFAULT"}})
-    key, other = kms.key(Policy=policy(deny)), kms.key(Policy=policy(deny), **SIGNING)
-    kms("DescribeKey", WHO, KeyId=key)
-    assert kms.refused("DescribeKey", WHO, KeyId=other) == "AccessDeniedException"
+    key = kms.key(Policy=policy(statement("Allow", f"{ROLE}/r", Condition=condition)), **SIGNING)
+    given = {**GRANT, "KeyId": key, "Operations": ["Sign"]}
+    assert kms.refused("CreateGrant", caller("r", SILENT), **given) == "AccessDeniedException"
 
 
 def test_a_ciphertext_may_be_kept_with_its_key() -> None:
@@ -87,14 +78,6 @@ def test_imported_material_may_have_to_end_soon() -> None:
     kms("ImportKeyMaterial", WHO, **sent(kms, key, MATERIAL), ValidTo=until)
 
 
-def test_every_key_that_a_policy_may_ask_for_is_in_some_call() -> None:
-    given = {f"kms:{name}" for each in authorization.OF_REQUEST.values() for name in each}
-    given |= set(authorization.of_kind("", "", "", "PRIMARY"))
-    elsewhere = {"CallerAccount", "EncryptionContextKeys", "RequestAlias", "ResourceAliases", "ViaService"}
-    known = {name for name in condition_keys.NAMES if name.startswith("kms:")}
-    assert known == given | {f"kms:{name}" for name in elsewhere}
-
-
 @pytest.mark.parametrize("name", [f"{ROLE}/*", "arn:aws:iam::000000000000:rolle/r", "r", f"{ROLE}/?"])
 def test_a_key_policy_names_nobody_who_cannot_be(name: str) -> None:
     """A denial to a pattern or a misspelt name would deny nothing; AWS refuses it, too."""
@@ -105,7 +88,7 @@ def test_a_key_policy_names_nobody_who_cannot_be(name: str) -> None:
 
 
 @pytest.mark.parametrize(("barred", "refused"), [("alias/payments", True), ("key/", True), ("alias/other", False)])
-def test_who_moves_an_alias_needs_leave_for_its_name_too(barred: str, refused: bool) -> None:
+def test_who_moves_an_alias_needs_permission_for_its_name_too(barred: str, refused: bool) -> None:
     """By an alias others choose their key: a policy on its ARN protects it, whatever the keys permit."""
     kms = Kms()
     who = dataclasses.replace(

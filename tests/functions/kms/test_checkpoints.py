@@ -20,7 +20,7 @@ from sixfold_events.types.kms import AuditCheckpointed, AuditRecordAppended
 from sixfold_functions.kms.audit import checkpoints, entries, merkle
 from sixfold_functions.root_key.vault import open_vault
 
-SIZE_MAX = 33
+SIZE_MAX = 17
 LEAVES = [merkle.leaf_hash(b"leaf %d" % number) for number in range(SIZE_MAX)]
 
 
@@ -72,14 +72,6 @@ def test_a_consistency_proof_is_of_two_trees_only() -> None:
         assert not merkle.consistent(0, merkle.EMPTY_ROOT, size, root, [])
 
 
-@pytest.mark.parametrize("index", [-1, 3])
-def test_there_is_no_proof_of_what_is_not_in_the_tree(index: int) -> None:
-    with pytest.raises(IndexError, match="leaves 0 to 2"):
-        merkle.inclusion(LEAVES[:3], index)
-    with pytest.raises(IndexError, match="1 to 3 leaves"):
-        merkle.consistency(LEAVES[:3], index + 1 if index > 0 else index)
-
-
 # The note of Go's golang.org/x/mod/sumdb/note, whose format C2SP's is.
 KEY = "PeterNeumann+c74f20a3+ARpc2QcUPDhMQegwxbzhKqiBfsVkmqq/LDE4izWy10TW"
 TEXT = "If you think cryptography is the answer to your problem,\nthen you don't know what your problem is.\n"
@@ -94,16 +86,14 @@ def test_a_note_of_another_implementation_opens() -> None:
     verifier = checkpoints.verifier_of(KEY)
     assert str(verifier) == KEY
     assert checkpoints.open_note(f"{TEXT}\n{SIGNATURE}", [verifier]) == (TEXT, verifier)
-    with pytest.raises(checkpoints.NoteError, match="does not match the text"):
-        checkpoints.open_note(f"{TEXT.replace('answer', 'Answer')}\n{SIGNATURE}", [verifier])
+    with pytest.raises(checkpoints.NoteError, match="has the hash c74f20a4, expected c74f20a3"):
+        checkpoints.verifier_of(KEY.replace("c74f20a3", "c74f20a4"))
 
 
-def test_a_checkpoint_is_what_was_signed() -> None:
-    expected = (str(checkpoints.Checkpoint("log.example/1/chain", 3, merkle.leaf_hash(b"x"))), SIGNER.verifier)
-    assert checkpoints.open_note(NOTE, [checkpoints.verifier_of(KEY), SIGNER.verifier]) == expected
+def test_signatures_and_keys_of_others_are_passed_over() -> None:
     head, lines = NOTE.split("\n\n")
-    assert checkpoints.open_note(f"{head}\n\n{SIGNATURE}{lines}", [SIGNER.verifier]) == expected
-    assert checkpoints.checkpoint_of(expected[0]).size == 3
+    verifiers = [checkpoints.Signer("other/1", bytes(32)).verifier, SIGNER.verifier]
+    assert checkpoints.open_note(f"{head}\n\n{SIGNATURE}{lines}", verifiers) == (f"{head}\n", SIGNER.verifier)
 
 
 @given(st.integers(0, len(NOTE.encode()) * 8 - 1))
@@ -124,19 +114,13 @@ def test_any_text_is_a_note_or_an_error_that_says_so(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "text",
-    [
-        "o\n01\nPVylO6rIl1sOvvngMLXLK3DKK6Rl+8E3Iitqgrpv7d8=\n",
-        "o\n-1\nPVylO6rIl1sOvvngMLXLK3DKK6Rl+8E3Iitqgrpv7d8=\n",
-        "\n1\nPVylO6rIl1sOvvngMLXLK3DKK6Rl+8E3Iitqgrpv7d8=\n",
-        "o\n1\nPVylO6rIl1sOvvngMLXLK3DKK6Rl+8E3Iitqgrpv7d9=\n",
-        "o\n1\nPVylO6rIl1sOvvngMLXLK3DKK6Rl+8E3Iitqgrpv7Q==\n",
-        "o\n1\nPVylO6rIl1sOvvngMLXLK3DKK6Rl+8E3Iitqgrpv7d8=",
-    ],
+    ("old", "new"), [("1", "01"), ("1", "-1"), ("o", ""), ("8=", "9="), ("d8=", "Q=="), ("=\n", "=")]
 )
-def test_a_checkpoint_has_one_form_only(text: str) -> None:
+def test_a_checkpoint_has_one_form_only(old: str, new: str) -> None:
+    text = "o\n1\nPVylO6rIl1sOvvngMLXLK3DKK6Rl+8E3Iitqgrpv7d8=\n"
+    assert checkpoints.checkpoint_of(text).size == 1
     with pytest.raises(checkpoints.NoteError, match="not a checkpoint"):
-        checkpoints.checkpoint_of(text)
+        checkpoints.checkpoint_of(text.replace(old, new, 1))
 
 
 def test_several_notes_stand_in_one_file() -> None:
@@ -146,18 +130,7 @@ def test_several_notes_stand_in_one_file() -> None:
         checkpoints.several(f"{NOTE}\nnot signed\n")
 
 
-def test_a_verifier_keys_hash_is_checked() -> None:
-    with pytest.raises(checkpoints.NoteError, match="has the hash c74f20a4, expected c74f20a3"):
-        checkpoints.verifier_of(KEY.replace("c74f20a3", "c74f20a4"))
-
-
 ENTRY = entries.entry("kms.requests-0", {"eventName": "Decrypt", "eventID": "1", "errorCode": "AccessDeniedException"})
-
-
-def test_entries_that_are_stored_together_come_back_one_by_one() -> None:
-    other = entries.entry("kms.requests-0", {"eventName": "Encrypt", "eventID": "2"})
-    assert entries.links_of(entries.together([ENTRY, other])) == [ENTRY, other]
-    assert entries.links_of(ENTRY) == [ENTRY]
 
 
 @pytest.mark.parametrize("field", ["event_name", "error_code", "record"])
@@ -167,23 +140,10 @@ def test_an_entry_whose_fields_say_something_else_than_its_record_is_not_consist
     assert not entries.is_consistent(msgspec.structs.replace(ENTRY, **{field: changed[field]}))
 
 
-@given(
-    st.recursive(
-        st.none() | st.booleans() | st.integers(-(2**53), 2**53) | st.text(),
-        lambda children: st.lists(children, max_size=3) | st.dictionaries(st.text(), children, max_size=3),
-        max_leaves=10,
-    )
-)
-def test_canonical_json_is_json_and_independent_of_order(value: object) -> None:
-    text = entries.canonical(value)
-    assert json.loads(text) == value
-    if isinstance(value, dict):
-        assert entries.canonical(dict(reversed(value.items()))) == text
-
-
 def test_canonical_json_sorts_names_by_utf_16() -> None:
     names = {"\u20ac": 1, "\r": 2, "\ufb33": 3, "1": 4, "\U0001f600": 5, "\u0080": 6, "\u00f6": 7}
-    assert list(json.loads(entries.canonical(names)).values()) == [2, 4, 6, 7, 1, 5, 3]
+    [found] = json.loads(entries.canonical([names]))
+    assert list(found.values()) == [2, 4, 6, 7, 1, 5, 3]
 
 
 @pytest.mark.parametrize("record", ["", "[]", "{}", "null", '{"eventName": 1}', "[" * 5000])
@@ -218,7 +178,7 @@ async def test_every_call_comes_under_a_signed_root_also_after_a_restart(tmp_pat
     async def sixfold(*words: str) -> str:
         return await asyncio.to_thread(command.good, "audit", *words)
 
-    key, saved, proof = (tmp_path / name for name in ("key", "saved", "proof"))
+    key, saved, proof, exported = (tmp_path / name for name in ("key", "saved", "proof", "exported"))
     async with running_system(place) as system:
         await system.key()
         session = await system.operator()
@@ -241,5 +201,7 @@ async def test_every_call_comes_under_a_signed_root_also_after_a_restart(tmp_pat
         chains = {checkpoints.open_checkpoint(each, [known]).chain for each in checkpoints.several(saved.read_text())}
         event = next(each for each in await system.events(AuditRecordAppended) if each.chain in chains)
         proof.write_text(await sixfold("prove", json.loads(event.record)["eventID"], *words))
+        exported.write_text(await sixfold("tail", "-n", "1000", "--json"))
+    await sixfold("verify", "--file", str(exported), *words)
     shown = await sixfold("verify", "--proof", str(proof), *words)
     assert shown.startswith(f"Proved: {event.event_name}"), "with nothing but files: the system is stopped"

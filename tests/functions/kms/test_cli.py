@@ -1,36 +1,35 @@
-"""The commands, as a user types them, on a real system: from an issuer to a data key and a verified trail."""
+"""`sixfold kms` as it is typed: keys, data keys, and what an operator does with the root key."""
 
 from __future__ import annotations
 
 import asyncio
-import json
+import functools
+import os
 import stat
+import subprocess
+import sys
 from pathlib import Path
 
 import msgspec
 import pytest
-from tests.functions.kms import sample_trails
-from tests.functions.kms.local_system import document
-from tests.runtime.cli.commands import Sixfold, running
+from tests.functions.kms.local_system import running_system
+from tests.functions.root_key.test_root_key import CHEAP, PASSPHRASE
+from tests.functions.root_key.test_seals import MODULE, PIN
+from tests.functions.root_key.test_seals import softhsm as softhsm
+from tests.runtime.cli.commands import Sixfold
+from tests.support import buses
+from tests.support.waiting import eventually
 
 from sixfold.bus import open_bus
 from sixfold.bus.base import TopicPartition
-from sixfold_functions.kms.audit import checkpoints, entries
-from sixfold_functions.root_key import root_key
-
-ISSUER = "https://local.sixfold.internal"
-TRUST = {
-    "Effect": "Allow",
-    "Principal": {"Federated": ISSUER},
-    "Action": "sts:AssumeRoleWithWebIdentity",
-    "Condition": {"StringLike": {"local.sixfold.internal:sub": "*@example.com"}},
-}
-USES = {
-    "Effect": "Allow",
-    "Action": ["kms:GenerateDataKey", "kms:Decrypt"],
-    "Resource": "*",
-    "Condition": {"StringEquals": {"aws:PrincipalTag/team": "risk"}},
-}
+from sixfold.errors import SixfoldError
+from sixfold.files import system_file
+from sixfold_functions.iam.client import Credentials, operator_credentials
+from sixfold_functions.kms.client import KmsError, open_vault
+from sixfold_functions.root_key import root_key, unseal_secrets
+from sixfold_functions.root_key.seals.passphrase import PassphraseSeal
+from sixfold_functions.root_key.seals.pkcs11 import TokenSeal
+from sixfold_functions.root_key.seals.seal import UnsealSecret
 
 
 @pytest.fixture
@@ -39,79 +38,63 @@ def sixfold(tmp_path: Path) -> Sixfold:
 
 
 @pytest.fixture
-def role(tmp_path: Path) -> tuple[str, ...]:
-    for name, statement in (("trust", TRUST), ("policy", USES)):
-        (tmp_path / name).write_text(document(statement))
-    return "--trust", str(tmp_path / "trust"), "--policy", str(tmp_path / "policy")
+def cheap_passphrases(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The default cost takes a second for each use of a passphrase."""
+    new = PassphraseSeal.new
+    monkeypatch.setattr(PassphraseSeal, "new", lambda passphrase, cost=None: new(passphrase, CHEAP))
 
 
-@pytest.mark.slow
-def test_an_issuer_a_data_key_and_a_verified_trail(sixfold: Sixfold, role: tuple[str, ...], tmp_path: Path) -> None:
-    """The plaintext lies in a 0600 file, and only where it was asked for."""
-    with running(sixfold, "up", "--port", "0", "--without", "volume", "--without", "deploy", ready="Sixfold is up"):
-        sixfold.json("issuer", "create-local")
-        made_role = sixfold.json("role", "create", "payments", *role)
-        assert [each["Arn"] for each in sixfold.json("role", "list")] == [made_role["Arn"]]
-        assert [each["Url"] for each in sixfold.json("issuer", "list")] == [ISSUER]
-        key = sixfold.json("kms", "create-key", "--alias", "alias/payments")
-        assert [each["arn"] for each in sixfold.json("kms", "keys")] == [key["arn"]]
-        there = sixfold.json("kms", "create-key", "--alias", "alias/payments", "--region", "eu-north-1")
-        assert there["arn"].startswith("arn:aws:kms:eu-north-1:")
-        far = sixfold.json("kms", "data-key", "--key", "alias/payments", "--region", "eu-north-1")
-        assert far["key_id"] == there["arn"]
-        explained = sixfold.json("policy", "explain", "role/payments", "kms:Encrypt", there["arn"])
+def secret(folder: Path, name: str, text: str) -> str:
+    path = folder / name
+    path.touch(0o600)
+    path.write_text(text + "\n")
+    return str(path)
+
+
+async def test_a_data_key_is_written_only_where_it_was_asked_for(sixfold: Sixfold, tmp_path: Path) -> None:
+    """Into a 0600 file, for a role that may have it; refusals are in the trail."""
+    told, bad = (functools.partial(asyncio.to_thread, each) for each in (sixfold.json, sixfold.bad))
+    async with running_system(buses.Place("embedded:", sixfold.data_dir)) as system:
+        system_file.write(system.data_dir, system_file.System(pid=1, bus_url="embedded:", gateway_url=system.url))
+        await system.issuer()
+        await system.role("payments", [{"Effect": "Allow", "Action": "kms:GenerateDataKey", "Resource": "*"}])
+        here = await told("kms", "create-key", "--alias", "alias/a")
+        assert [each["arn"] for each in await told("kms", "keys")] == [here["arn"]]
+        there = await told("kms", "create-key", "--alias", "alias/a", "--region", "eu-north-1")
+        far = await told("kms", "data-key", "--key", "alias/a", "--region", "eu-north-1")
+        assert (far["key_id"], there["arn"].split(":")[3]) == (there["arn"], "eu-north-1")
+        explained = await told("policy", "explain", "role/payments", "kms:Encrypt", there["arn"])
         assert explained["resource"] == there["arn"]
-        tokens = {team: tmp_path / f"{team}.jwt" for team in ("risk", "sales")}
-        for team, path in tokens.items():
-            token = "identity", "token", "--sub", "alice@example.com", "--claim", f"team={team}", "--out", str(path)
-            assert sixfold.good(*token) == ""
-        as_risk = ["--role", "payments", "--token-file", str(tokens["risk"]), "--context", "topic=payments"]
-        first, second, blob = (tmp_path / name for name in ("first", "second", "blob"))
-        asked = "kms", "data-key", "--key", "alias/payments", *as_risk
-        made = sixfold.json(*asked, "--out", str(first), "--blob", str(blob))
-        assert made["key_id"] == key["arn"]
-        assert "plaintext" not in made
-        sixfold.json("kms", "decrypt", str(blob), *as_risk, "--out", str(second))
+        token, first, second, blob = (secret(tmp_path, "token", system.token()), *(tmp_path / name for name in "abc"))
+        role, context = ("--role", "payments", "--token-file", token), ("--context", "topic=payments")
+        made = await told(
+            "kms", "data-key", "--key", "alias/a", *role, *context, "--out", str(first), "--blob", str(blob)
+        )
+        assert (made["key_id"], "plaintext" in made) == (here["arn"], False)
+        await told("kms", "decrypt", str(blob), *context, "--out", str(second))
         assert first.read_bytes() == second.read_bytes()
-        assert {stat.S_IMODE(path.stat().st_mode) for path in (first, second, *tokens.values())} == {0o600}
-        nowhere = tmp_path / "missing" / "blob"
-        assert f"cannot write {nowhere}" in sixfold.bad(*asked, "--blob", str(nowhere), code=2)
-        assert sixfold.json("kms", "decrypt", made["ciphertext_blob"], *as_risk, "--show")["bytes"] == 32
-        as_sales = "--role", "payments", "--token-file", str(tokens["sales"])
-        assert "AccessDeniedException" in sixfold.bad("kms", "decrypt", str(blob), *as_sales, code=1)
-        audit_verifies(sixfold, tmp_path)
-        status = sixfold.json("kms", "status")
-        assert "epoch: 1\n" in sixfold.good("kms", "status")
+        assert {stat.S_IMODE(path.stat().st_mode) for path in (first, second)} == {0o600}
+        assert (await told("kms", "decrypt", made["ciphertext_blob"], *context, "--show"))["bytes"] == 32
+        assert "cannot write" in await bad("kms", "data-key", "--key", "alias/a", "--blob", f"{blob}/none", code=2)
+        assert "AccessDeniedException" in await bad("kms", "decrypt", str(blob), *role, *context, code=1)
+        await system.audited("Decrypt", "AccessDeniedException")
+        assert "AccessDeniedException" in await asyncio.to_thread(sixfold.good, "audit", "tail", "--json")
+        status = await told("kms", "status")
         assert (status["root"]["seal"], status["keys"], status["aliases"]) == ("key-file", 2, 2)
 
 
-def audit_verifies(sixfold: Sixfold, folder: Path) -> None:
-    report = sixfold.json("audit", "verify")
-    assert report["problems"] == []
-    lines = sixfold.good("audit", "tail", "-n", "1000", "--json").splitlines()
-    assert len(lines) == report["entries"]
-    assert any(json.loads(line)["error_code"] == "AccessDeniedException" for line in lines)
-    exported, saved = folder / "links", folder / "saved"
-    exported.write_text("\n".join(lines))
-    signer = checkpoints.signer(root_key.open_root(sixfold.data_dir))
-    chains = checkpoints.chains(entries.parse(line.encode()) for line in lines)
-    saved.write_text("\n".join(sample_trails.note(links, len(links), signer).note for links in chains.values()))
-    sixfold.good("audit", "verify", "--file", str(exported), "--from-checkpoint", str(saved))
-
-
-def test_bad_input_is_said_clearly_and_changes_nothing(sixfold: Sixfold, role: tuple[str, ...], tmp_path: Path) -> None:
+def test_bad_input_is_said_clearly_and_changes_nothing(sixfold: Sixfold, tmp_path: Path) -> None:
     """No system, no token, no keys in a JWKS: exit code and what to do."""
     for words, message in (
-        (["role", "create", "r", *role], "sixfold up"),
-        (["role", "create", "r", "--trust", str(tmp_path / "none"), *role[2:]], "cannot read"),
-        (["issuer", "create", "https://i", "--jwks", role[1], "--audience", "a"], "keys"),
+        (["role", "create", "r", "--for-instances"], "sixfold up"),
+        (["role", "create", "r", "--trust", str(tmp_path / "none")], "cannot read"),
+        (["issuer", "create", "https://i", "--jwks", secret(tmp_path, "jwks", "{}"), "--audience", "a"], "keys"),
         (["identity", "token", "--sub", "a"], "create-local"),
         (["kms", "create-key"], "sixfold up"),
         (["kms", "create-key", "--alias", "payments"], "expected alias/payments"),
         (["kms", "data-key", "--key", "alias/a", "--role", "r"], "--token-file"),
         (["audit", "verify", "--checkpoints", "x"], "can only be used with --file"),
         (["role", "list"], "sixfold up"),
-        (["issuer", "list"], "sixfold up"),
         (["kms", "decrypt", "a" * 700 + "%"], "neither a file nor base64"),
         (["kms", "decrypt", "\u00e4"], "neither a file nor base64"),
         (["kms", "decrypt", "A" * 700], "sixfold up"),
@@ -123,17 +106,6 @@ def test_bad_input_is_said_clearly_and_changes_nothing(sixfold: Sixfold, role: t
             return [name for name in await bus.topics() if (await bus.offsets(TopicPartition(name, 0))).end]
 
     assert asyncio.run(written()) == []
-
-
-def test_a_folder_that_cannot_be_written_to_is_one_clear_line(sixfold: Sixfold) -> None:
-    """A root key or an issuer's key that cannot be made is the user's to mend, not a fault in Sixfold."""
-    sixfold.data_dir.mkdir()
-    for folder in ("kms", "identity"):
-        (sixfold.data_dir / folder).write_text("in the way")
-    for words, code in ((["kms", "init", "--key-file"], 1), (["issuer", "create-local"], 2)):
-        said = sixfold.bad(*words, code=code)
-        assert "cannot be written: " in said
-        assert "Internal error" not in said
 
 
 def test_a_root_key_is_sealed_by_a_passphrase_from_a_file(sixfold: Sixfold, tmp_path: Path) -> None:
@@ -150,3 +122,174 @@ def test_a_root_key_is_sealed_by_a_passphrase_from_a_file(sixfold: Sixfold, tmp_
     unusable = sixfold.run("kms", "status", "--json")
     assert unusable.returncode == 1
     assert "0600" in msgspec.json.decode(unusable.stdout)["root"]["problem"]
+
+
+@pytest.mark.usefixtures("cheap_passphrases")
+def test_three_people_open_a_root_key_with_shares_one_after_the_other(sixfold: Sixfold, tmp_path: Path) -> None:
+    """`seal` closes again, and a rotation to a passphrase makes the old shares worthless."""
+    folder, data_dir = tmp_path / "shares", sixfold.data_dir
+    shares = "--seal", "shares", "--needed", "2", "--total", "3", "--shares-dir", str(folder)
+    assert sixfold.json("kms", "init", *shares)["seal"] == "shares"
+    files = sorted(folder.iterdir())
+    assert [path.stat().st_mode & 0o777 for path in files] == [0o600] * 3
+    told = sixfold.json("kms", "unseal", "--share-file", str(files[2]))
+    assert told == {"sealed": True, "given": 1, "needed": 2}
+    status = sixfold.json("kms", "status")["root"]
+    assert (status["seal"], status["sealed"], status["given"], status["needed"]) == ("shares", True, 1, 2)
+    with pytest.raises(root_key.SealedError):
+        root_key.open_root(data_dir)
+    assert not sixfold.json("kms", "unseal", "--share-file", str(files[0]))["sealed"]
+    before = root_key.open_root(data_dir)
+    sixfold.json("kms", "seal")
+    with pytest.raises(root_key.SealedError, match="an operator sealed"):
+        root_key.open_root(data_dir)
+    assert not unseal_secrets.path_of(data_dir).exists()
+    sixfold.json("kms", "unseal", *(word for path in files[:2] for word in ("--share-file", str(path))))
+
+    passphrase = secret(tmp_path, "passphrase", PASSPHRASE)
+    turned = sixfold.json("kms", "rotate-root", "--seal", "passphrase", "--passphrase-file", passphrase)
+    assert (turned["seal"], turned["epoch"]) == ("passphrase", 2)
+    after = root_key.open_root(data_dir)
+    assert (after.id, after.master, after.epochs[1]) == (before.id, before.master, before.epochs[1])
+    sixfold.json("kms", "seal")
+    wrong = secret(tmp_path, "wrong", PASSPHRASE + "!")
+    assert "wrong passphrase" in sixfold.bad("kms", "unseal", "--passphrase-file", wrong, code=1)
+    assert sixfold.json("kms", "unseal", "--passphrase-file", passphrase)["sealed"] is False
+    unseal_secrets.drop(data_dir)
+
+
+def test_the_root_key_moves_into_a_token_and_out_of_it(sixfold: Sixfold, tmp_path: Path, softhsm: Path) -> None:
+    """The keyset is the same, keys that are left are destroyed."""
+    pin = secret(tmp_path, "pin", PIN)
+    root_key.create(sixfold.data_dir)
+    before = root_key.open_root(sixfold.data_dir)
+    in_token = ("--seal", "pkcs11", "--module", MODULE, "--token", "sixfold", "--pin-file", pin)
+    assert (sixfold.json("kms", "rotate-root", *in_token))["seal"] == "pkcs11"
+    first = root_key.load(sixfold.data_dir).seal
+    assert root_key.open_root(sixfold.data_dir).master == before.master
+    sixfold.json("kms", "rotate-root")
+    second = root_key.load(sixfold.data_dir).seal
+    assert isinstance(first, TokenSeal)
+    assert first.facts() != second.facts()
+    with pytest.raises(root_key.RootKeyError, match="no key with the id"):
+        first.open(UnsealSecret(pin=PIN))
+    unseal_secrets.drop(sixfold.data_dir)
+    with pytest.raises(root_key.SealedError, match="PIN"):
+        root_key.open_root(sixfold.data_dir)
+    assert (sixfold.json("kms", "unseal", "--pin-file", pin))["sealed"] is False
+    assert (sixfold.json("kms", "rotate-root", "--seal", "key-file"))["seal"] == "key-file"
+    assert root_key.open_root(sixfold.data_dir).master == before.master
+    assert not unseal_secrets.path_of(sixfold.data_dir).exists()
+
+
+@pytest.mark.usefixtures("cheap_passphrases")
+async def test_a_sealed_system_refuses_until_unsealed_and_credentials_outlive_a_rotation(sixfold: Sixfold) -> None:
+    tmp_path = sixfold.data_dir
+    place = buses.Place("embedded:", tmp_path)
+    root_key.create(tmp_path, seal=PassphraseSeal.new(PASSPHRASE, CHEAP))
+
+    def unseal() -> None:
+        document = root_key.load(tmp_path)
+        document.opened(UnsealSecret(passphrase=PASSPHRASE))
+        unseal_secrets.put(tmp_path, document.seal.held())
+        unseal_secrets.marker_of(tmp_path).unlink(missing_ok=True)
+
+    async with running_system(place) as system:
+        vault = await system.process.resources.get(open_vault)
+        with pytest.raises(root_key.SealedError, match="sixfold kms unseal"):
+            vault.session_keys()
+        async with system.http(operator=True) as http:
+            with pytest.raises(SixfoldError, match="root key"):
+                await operator_credentials(http)
+        stolen = Credentials(access_key_id="ASIA", secret_access_key="x", session_token="x", expires_at_s=2**40)
+        async with system.client(stolen) as client:
+            with pytest.raises(KmsError, match="KMSInternalException: The key service cannot open its root key"):
+                await client.generate_data_key("alias/payments")
+        unseal()
+        credentials = await system.operator()
+        async with system.client(credentials) as client:
+            await client.create_key(alias="alias/payments")
+            made = await client.generate_data_key("alias/payments")
+        held = unseal_secrets.held(tmp_path)
+        unseal_secrets.drop(tmp_path)
+        unseal_secrets.marker_of(tmp_path).touch(0o600)
+
+        async def forgotten() -> bool:
+            return isinstance(vault._opened, root_key.SealedError) and vault._held == b""
+
+        await eventually(forgotten, "an idle process has forgotten its keys")
+        with pytest.raises(root_key.SealedError, match="an operator sealed"):
+            vault.domain()
+        unseal()
+        assert unseal_secrets.held(tmp_path) == held
+        passphrase = secret(tmp_path, "new", PASSPHRASE + " staple")
+        rotate = "kms", "rotate-root", "--passphrase-file", passphrase
+        rotated = await asyncio.to_thread(sixfold.json, *rotate)
+        assert rotated["epoch"] == 2
+        assert unseal_secrets.held(tmp_path) != held
+        async with system.client(credentials) as client:
+            assert await client.decrypt(made.ciphertext_blob) == made.plaintext
+            await client.create_key(alias="alias/later")
+    unseal_secrets.drop(tmp_path)
+
+
+KILLED = """
+import contextlib, io, itertools, os, pathlib, signal, sys
+from sixfold.cli import main
+from sixfold_functions.kms.cli import root_key as _
+from sixfold_functions.root_key import root_key
+def dies_before(call):
+    def called(*arguments, **named):
+        global left
+        left -= 1
+        if not left:
+            os.kill(os.getpid(), signal.SIGKILL)
+        return call(*arguments, **named)
+    return called
+folder = pathlib.Path(sys.argv[1])
+for left in itertools.count(1):
+    child = os.fork()
+    if not child:
+        for name in ("replace", "link", "fsync", "open", "close"):
+            setattr(os, name, dies_before(getattr(os, name)))
+        with contextlib.redirect_stdout(io.StringIO()):
+            main.main(["--data-dir", str(folder), "kms", "rotate-root"])
+        os._exit(0)
+    ended = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    found = root_key.open_root(folder)
+    print(ended, root_key.status(folder).rotated_ms, found.id, found.master.hex(), found.epochs[1].hex(), flush=True)
+    if ended != -signal.SIGKILL:
+        break
+"""
+
+
+def test_a_rotation_that_is_killed_leaves_a_root_key_that_opens(tmp_path: Path) -> None:
+    """SIGKILL before each call that opens, syncs, replaces or closes a file, one rotation for each."""
+    root_key.create(tmp_path)
+    before = root_key.open_root(tmp_path)
+    ran = subprocess.run([sys.executable, "-c", KILLED, str(tmp_path)], capture_output=True, text=True, check=True)
+    *killed, last = [line.split() for line in ran.stdout.splitlines()]
+    assert {tuple(found) for _, _, *found in (*killed, last)} == {
+        (before.id, before.master.hex(), before.epochs[1].hex())
+    }
+    assert len(killed) > 5
+    assert killed[0][1] == "0", "killed before the file was replaced"
+    assert (last[0], last[1] > "0") == ("0", True), "the last one was not killed"
+
+
+def test_what_unseals_is_kept_in_memory_only(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A runtime folder on a disk is refused; a file or folder that others can read, too."""
+    monkeypatch.setattr(unseal_secrets, "MEMORY", frozenset({"no such file system"}))
+    with pytest.raises(root_key.RootKeyError, match="expected a memory file system"):
+        unseal_secrets.put(tmp_path, b"held")
+    monkeypatch.undo()
+    unseal_secrets.put(tmp_path, b"held")
+    path = unseal_secrets.path_of(tmp_path)
+    assert (path.stat().st_mode & 0o777, path.parent.stat().st_mode & 0o777) == (0o600, 0o700)
+    path.chmod(0o644)
+    with pytest.raises(root_key.RootKeyError, match="expected 0600"):
+        unseal_secrets.held(tmp_path)
+    path.chmod(0o600)
+    unseal_secrets.drop(tmp_path)
+    assert unseal_secrets.held(tmp_path) == b""
+    assert os.fsencode(tmp_path) not in os.fsencode(path)

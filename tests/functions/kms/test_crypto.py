@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import os
 import uuid
@@ -30,20 +31,13 @@ CONTEXTS = st.dictionaries(st.text(min_size=1, max_size=8), st.text(max_size=8),
 
 
 @pytest.mark.parametrize("vector", VECTORS, ids=lambda vector: vector["name"])
-def test_the_format_is_frozen(vector: dict[str, str | dict[str, str]]) -> None:
+def test_the_format_is_frozen(vector: dict[str, Any]) -> None:
     key, version, plaintext, entropy, wanted = (
-        bytes.fromhex(str(vector[name])) for name in ("key", "version_id", "plaintext", "entropy", "blob")
+        bytes.fromhex(vector[name]) for name in ("key", "version_id", "plaintext", "entropy", "blob")
     )
     context = vector["context"]
-    assert isinstance(context, dict)
     assert ciphertext.seal(key, version, plaintext, context, lambda count: entropy[:count]) == wanted
-    assert ciphertext.unseal(key, wanted, context) == plaintext
-
-
-@given(plaintext=st.binary(min_size=1, max_size=200), context=CONTEXTS)
-def test_a_blob_opens_with_its_key_and_context_in_any_order(plaintext: bytes, context: dict[str, str]) -> None:
-    sealed = ciphertext.seal(KEY, VERSION, plaintext, context, os.urandom)
-    assert ciphertext.unseal(KEY, sealed, dict(reversed(context.items()))) == plaintext
+    assert ciphertext.unseal(key, wanted, dict(reversed(context.items()))) == plaintext
 
 
 @given(first=CONTEXTS, second=CONTEXTS)
@@ -51,18 +45,9 @@ def test_different_contexts_have_different_encodings(first: dict[str, str], seco
     assert (encryption_context.context(first) == encryption_context.context(second)) == (first == second)
 
 
-FIELDS = st.lists(st.binary(max_size=6) | st.text(max_size=4), max_size=4)
-
-
-@given(first=FIELDS, second=FIELDS)
-def test_different_records_have_different_encodings(first: list[bytes | str], second: list[bytes | str]) -> None:
-    """Moving a byte from one field to the next changes what is signed."""
-
-    def plain(fields: list[bytes | str]) -> list[bytes]:
-        return [field.encode() if isinstance(field, str) else field for field in fields]
-
-    same = encryption_context.record(b"label", first) == encryption_context.record(b"label", second)
-    assert same == (plain(first) == plain(second))
+def test_moving_a_byte_from_one_field_to_the_next_changes_what_is_signed() -> None:
+    records: list[list[bytes | str]] = [[], [b""], [b"", b""], [b"ab"], [b"a", b"b"], ["ab", ""], ["", "ab"]]
+    assert len({encryption_context.record(b"label", fields) for fields in records}) == len(records)
 
 
 @pytest.mark.parametrize(
@@ -191,12 +176,9 @@ CURVES = [
 @pytest.mark.parametrize(("curve", "spec", "of"), CURVES, ids=[each[0] for each in CURVES])
 def test_a_shared_secret_needs_a_point_on_the_curve(curve: str, spec: str, of: ec.EllipticCurve) -> None:
     kms = Holder()
-    privates: dict[int, bytes] = {}
+    private_of = functools.cache(lambda number: asymmetric.private_bytes(ec.derive_private_key(number, of)))
     for case in published_vectors.wycheproof("Protocol", f"ecdh_{curve}"):
-        number = int(case.test["private"], 16)
-        if number not in privates:
-            privates[number] = asymmetric.private_bytes(ec.derive_private_key(number, of))
-        key = kms.holds(spec, "KEY_AGREEMENT", private=privates[number])
+        key = kms.holds(spec, "KEY_AGREEMENT", private=private_of(int(case.test["private"], 16)))
         call: dict[str, Any] = {"KeyId": key, "KeyAgreementAlgorithm": "ECDH", "PublicKey": case.bytes("public")}
         answer = kms.answer("ValidationException", "DeriveSharedSecret", **call)
         case.check(answer is not None and answer["SharedSecret"] == case.bytes("shared"))

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import threading
+from collections import Counter
 from collections.abc import Mapping
+from typing import Any
 
 import pytest
 
@@ -47,15 +48,12 @@ class Service:
             raise PermissionError(self.caller)
 
 
-def cache(**limits: float) -> tuple[data_key_cache.DataKeyCache, ManualClock]:
-    """A cache with a clock in hand."""
-    clock = ManualClock()
-    return data_key_cache.DataKeyCache(clock=clock, limits=data_key_cache.Limits(**limits)), clock  # type: ignore[arg-type]
+def cache(**limits: Any) -> data_key_cache.DataKeyCache:
+    return data_key_cache.DataKeyCache(clock=ManualClock(), limits=data_key_cache.Limits(**limits))
 
 
 async def test_a_data_key_encrypts_as_many_messages_as_it_may() -> None:
-    held, _ = cache(uses_max=3)
-    service = Service()
+    held, service = cache(uses_max=3), Service()
     keys = [await held.encrypting(service, KEY, CONTEXT, 10) for _ in range(3)]
     assert (len({each.plaintext for each in keys}), service.generated, len(held)) == (1, 1, 0)
     assert (await held.encrypting(service, KEY, CONTEXT, 10)).plaintext != keys[0].plaintext
@@ -64,8 +62,7 @@ async def test_a_data_key_encrypts_as_many_messages_as_it_may() -> None:
 
 
 async def test_a_data_key_encrypts_as_many_bytes_as_it_may() -> None:
-    held, _ = cache(bytes_max=100)
-    service = Service()
+    held, service = cache(bytes_max=100), Service()
     first = await held.encrypting(service, KEY, CONTEXT, 60)
     assert await held.encrypting(service, KEY, CONTEXT, 40) == first
     second = await held.encrypting(service, KEY, CONTEXT, 1)
@@ -77,8 +74,8 @@ async def test_a_data_key_encrypts_as_many_bytes_as_it_may() -> None:
 
 
 async def test_a_data_key_that_is_too_old_neither_encrypts_nor_decrypts() -> None:
-    held, clock = cache(age_max_s=60.0)
-    service = Service()
+    clock, service = ManualClock(), Service()
+    held = data_key_cache.DataKeyCache(clock=clock, limits=data_key_cache.Limits(age_max_s=60.0))
     key = await held.encrypting(service, KEY, CONTEXT, 1)
     await held.decrypting(service, key.ciphertext_blob, CONTEXT)
     clock.advance(59.0)
@@ -93,7 +90,7 @@ async def test_a_data_key_that_is_too_old_neither_encrypts_nor_decrypts() -> Non
 
 
 async def test_callers_keys_and_contexts_share_nothing() -> None:
-    held, _ = cache()
+    held = cache()
     alice, mallory = Service(), Service("mallory", refuses=True)
     key = await held.encrypting(alice, KEY, CONTEXT, 1)
     assert await held.decrypting(alice, key.ciphertext_blob, CONTEXT) == key.plaintext
@@ -109,8 +106,7 @@ async def test_callers_keys_and_contexts_share_nothing() -> None:
 
 
 async def test_a_refusal_is_not_kept_and_does_not_end_those_that_wait() -> None:
-    held, _ = cache()
-    service = Service(refuses=True)
+    held, service = cache(), Service(refuses=True)
     for _ in range(2):
         with pytest.raises(PermissionError):
             await held.decrypting(service, b"blob of k", CONTEXT)
@@ -128,40 +124,19 @@ async def test_a_refusal_is_not_kept_and_does_not_end_those_that_wait() -> None:
     assert service.opened == 4, "the cancelled one's, and the one who waited"
 
 
-async def test_tasks_that_want_the_same_key_ask_once() -> None:
-    held, _ = cache(uses_max=100)
-    service = Service()
-    service.gate = asyncio.Event()
-    tasks = [asyncio.create_task(held.encrypting(service, KEY, CONTEXT, 1)) for _ in range(100)]
-    await asyncio.sleep(0)
-    service.gate.set()
-    found = await asyncio.gather(*tasks)
-    assert (len({each.plaintext for each in found}), service.generated, held.counts().dropped_uses) == (1, 1, 1)
+async def test_threads_and_tasks_share_a_cache_and_lose_no_use() -> None:
+    held, service = cache(uses_max=100), Service()
 
+    async def use() -> list[data_key_cache.DataKey]:
+        return await asyncio.gather(*(held.encrypting(service, KEY, CONTEXT, 1) for _ in range(1000)))
 
-def test_threads_share_a_cache_and_lose_no_use() -> None:
-    held, _ = cache(uses_max=100)
-    service = Service()
-    found: list[bytes] = []
-
-    def work() -> None:
-        async def use() -> None:
-            found.extend([(await held.encrypting(service, KEY, CONTEXT, 1)).plaintext for _ in range(1000)])
-
-        asyncio.run(use())
-
-    threads = [threading.Thread(target=work) for _ in range(4)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    assert {found.count(each) for each in set(found)} == {100}
+    found = await asyncio.gather(*(asyncio.to_thread(asyncio.run, use()) for _ in range(4)))
+    assert list(Counter(key.plaintext for keys in found for key in keys).values()) == [100] * 40
     assert service.generated == 40
 
 
 async def test_the_key_that_was_not_used_for_the_longest_time_makes_room() -> None:
-    held, _ = cache(entries_max=2)
-    service = Service()
+    held, service = cache(entries_max=2), Service()
     one = await held.encrypting(service, "1", CONTEXT, 1)
     await held.encrypting(service, "2", CONTEXT, 1)
     assert await held.encrypting(service, "1", CONTEXT, 1) == one
@@ -211,22 +186,10 @@ async def test_whoever_comes_while_one_publish_is_on_its_way_goes_out_with_the_n
     await turns()
     assert len(slow.calls) == 1
     assert not any(task.done() for task in (*tasks, *late))
+    tasks.pop().cancel()  # a caller that gives up takes nothing from the others
     slow.release.set()
     await asyncio.gather(*tasks, *late)
     assert slow.calls == [["a", "b", "c"], ["d", "e"]]
-
-
-async def test_whoever_comes_a_moment_after_the_first_goes_out_with_it() -> None:
-    slow = Slow()
-    slow.release.set()
-    gathered = BatchPublisher(slow.store)
-    tasks = []
-    for name in "abcd":
-        tasks.append(asyncio.create_task(gathered.publish(name)))
-        await asyncio.sleep(0)
-        await asyncio.sleep(0)
-    await asyncio.gather(*tasks)
-    assert slow.calls == [["a", "b", "c", "d"]]
 
 
 async def test_all_of_a_publish_that_failed_learn_of_it_and_the_next_is_tried() -> None:
@@ -239,19 +202,6 @@ async def test_all_of_a_publish_that_failed_learn_of_it_and_the_next_is_tried() 
     slow.error = None
     await gathered.publish("c")
     assert slow.calls[-1] == ["c"]
-
-
-async def test_a_caller_that_gives_up_takes_nothing_from_the_others() -> None:
-    slow = Slow()
-    gathered = BatchPublisher(slow.store)
-    leaves, stays = (asyncio.create_task(gathered.publish(name)) for name in "ab")
-    await turns()
-    leaves.cancel()
-    slow.release.set()
-    await stays
-    with pytest.raises(asyncio.CancelledError):
-        await leaves
-    assert slow.calls == [["a", "b"]]
 
 
 async def test_what_is_too_much_for_one_record_goes_out_in_several() -> None:

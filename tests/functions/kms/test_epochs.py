@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
 import os
 import re
-from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
@@ -52,14 +50,12 @@ def opens(raw: bytes, keys: list[bytes], places: list[dict[str, str]]) -> set[by
     return found
 
 
-@contextlib.asynccontextmanager
-async def second_process(system: System) -> AsyncIterator[None]:
+def second_process(system: System) -> contextlib.AbstractAsyncContextManager[None]:
     """Another process with the same functions, which takes its share of the partitions."""
     process = Process(
         name="second", data_dir=system.data_dir, registry=system.process.registry, bus=system.bus, clock=system.clock
     )
-    async with working(process, quick_functions()):
-        yield
+    return working(process, quick_functions())
 
 
 async def tick(system: System, ahead_s: float) -> None:
@@ -69,30 +65,12 @@ async def tick(system: System, ahead_s: float) -> None:
     await Publisher(system.bus, source="/test", clock=system.clock).publish(event)
 
 
-async def folded(system: System) -> key_store.KeyStore:
+async def living(system: System) -> dict[str, KeyChanged]:
+    """The keys that are not deleted, by id."""
     ring = key_store.KeyStore()
     for event in await system.events(KeyChanged):
         ring.apply(event)
-    return ring
-
-
-@dataclasses.dataclass
-class Deleted:
-    """What was known of the deleted key while it was there."""
-
-    material: bytes
-    epoch_key: bytes
-    places: list[dict[str, str]]
-
-
-async def remembered(system: System, key_id: str) -> Deleted:
-    """What the adversary wants, and where it may look for it."""
-    opened = root_key.open_root(system.data_dir)
-    domain = file_format.DomainKeys(opened.epochs[opened.epoch], opened.id, opened.epoch)
-    ring = await folded(system)
-    [key] = [each for each in ring.every_key() if each.key_id == key_id]
-    places = [key_store._context(each.key_id, version) for each in ring.every_key() for version in each.versions]
-    return Deleted(key_store.unwrap(domain, key, key.current_version), domain.key, places)
+    return {each.key_id: each for each in ring.every_key()}
 
 
 @pytest.mark.timeout(120)
@@ -101,22 +79,23 @@ async def test_a_deleted_key_cannot_be_restored_from_the_log(tmp_path: Path, mon
     monkeypatch.setattr(vault, "LOOK_S", HOUR_S)  # what changes keys must not rest on what was seen a moment ago
     place = buses.Place("embedded:", tmp_path)  # Kafka takes no records of next week, and its files are elsewhere
     async with running_system(place) as system, second_process(system):
-        operator = await system.operator()
-        async with system.client(operator) as client:
+        async with system.client(await system.operator()) as client:
             doomed = (await client.create_key(alias="alias/doomed")).rpartition("/")[2]
             await client.create_key(alias="alias/kept")
             kept = await client.generate_data_key("alias/kept", CONTEXT)
             lost = await client.generate_data_key("alias/doomed", CONTEXT)
-        known = await remembered(system, doomed)
+        keys, domain = await living(system), vault.Vault(tmp_path, system.clock).domain()
+        material = key_store.unwrap(domain, keys[doomed], keys[doomed].current_version)
+        places = [key_store._context(each.key_id, version) for each in keys.values() for version in each.versions]
         raw = [b"".join(files(place.data_dir, but=set()).values())]
         raw += [record.value or b"" for record in await system.records("kms.keys")]
-        assert opens(b"".join(raw), [known.epoch_key], known.places) >= {known.material}, "the attack works before"
+        assert opens(b"".join(raw), [domain.key], places) >= {material}, "the attack works before"
 
         aws = await boto_client.operator(system, "local")
         await aws("schedule_key_deletion", KeyId=doomed, PendingWindowInDays=7)
 
         await tick(system, DUE_S + 1)
-        await eventually(lambda: _gone(system, doomed), "the key is deleted")
+        await eventually(lambda: _is_deleted(system, doomed), "the key is deleted")
         assert (await system.audited("TendKeys"))["userIdentity"]["type"] == "Root"
         await tick(system, DUE_S + HOUR_S)
         await eventually(lambda: _renewed(system, 2), "what is left is under the next epoch's key")
@@ -134,28 +113,24 @@ async def test_a_deleted_key_cannot_be_restored_from_the_log(tmp_path: Path, mon
         opened, seal = root_key.open_root(system.data_dir), root_key.load(system.data_dir).seal
         seal.open(UnsealSecret())
         everything = b"".join([*raw[1:], lost.ciphertext_blob])
-        held = [
-            seal.held(),
-            opened.master,
-            *opened.epochs.values(),
-            *map(opened.derive, ("sts", "session", "domain 1")),
-        ]
-        found = opens(everything, held, known.places)
+        derived = [opened.derive(name) for name in ("sts", "session", "domain 1")]
+        held = [seal.held(), opened.master, *opened.epochs.values(), *derived]
+        found = opens(everything, held, places)
         assert found, "survivors do open"
-        assert known.material not in found
-        assert known.epoch_key not in held
+        assert material not in found
+        assert domain.key not in held
         # The first bytes were taken while the old root file was there; all others are what is there now.
-        assert leaks([known.material, known.epoch_key, lost.plaintext], {"all": everything}) == []
-        assert leaks([known.material, lost.plaintext], {"before": raw[0]}) == []
-        assert opens(raw[0], held, known.places) & {known.material} == set()
+        assert leaks([material, domain.key, lost.plaintext], {"all": everything}) == []
+        assert leaks([material, lost.plaintext], {"before": raw[0]}) == []
+        assert opens(raw[0], held, places) & {material} == set()
 
 
-async def _gone(system: System, key_id: str) -> bool:
-    return key_id not in {each.key_id for each in (await folded(system)).every_key()}
+async def _is_deleted(system: System, key_id: str) -> bool:
+    return key_id not in await living(system)
 
 
 async def _renewed(system: System, epoch: int) -> bool:
-    keys = (await folded(system)).every_key()
+    keys = (await living(system)).values()
     return all(key_store.epoch_of(wrapped) == epoch for key in keys for wrapped in key.versions.values())
 
 

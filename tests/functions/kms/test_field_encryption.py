@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import functools
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Annotated, Any
 
 import pytest
 from tests.functions.kms.local_system import System, everything, running_system, working
+from tests.runtime.cli.commands import Sixfold
 from tests.support import buses
 from tests.support.waiting import eventually
-from typer.testing import CliRunner
 
 from sixfold import App, BatchContext, Context, Event, Field, Publisher, encryption, function
+from sixfold.bus.base import Record
 from sixfold.cli import base
-from sixfold.cli.main import app as commands
 from sixfold.files import system_file
 from sixfold.function import Batch
 from sixfold.process import Process
@@ -100,18 +101,23 @@ async def stored(system: System, topic: str) -> bytes:
     return b"".join((each.value or b"") + repr(each.headers).encode() for each in records)
 
 
+async def arrived(system: System, topic: str, count: int) -> list[Record]:
+    """The records of a topic, once there are `count`."""
+
+    async def look() -> list[Record]:
+        records = await system.records(topic)
+        return records if len(records) == count else []
+
+    return await eventually(look, f"{count} records are in {topic}") or []
+
+
 async def test_whom_the_key_service_lets_reads_the_field_and_nobody_else(system: System, tmp_path: Path) -> None:
     """One data key and one decryption serve all events."""
     cashier, packer = process_of(system, "cashier", tmp_path), process_of(system, "packer", tmp_path)
     orders = [OrderPlaced(order_id=str(number), card=f"{CARD} {number}") for number in range(20)]
     await publish(cashier, *orders)
     async with working(cashier, [charge]):
-        await eventually(lambda: len(seen) == 20, "every order is charged")
-
-        async def charged() -> bool:
-            return len(await everything(system.bus, "order.charged")) == 20
-
-        await eventually(charged, "every receipt is stored")
+        await arrived(system, "order.charged", 20)
     assert sorted(seen, key=lambda each: int(each.order_id)) == orders
     links = await system.events(AuditRecordAppended)
     counted = [each.event_name for each in links if each.event_name in ("GenerateDataKey", "Decrypt")]
@@ -120,13 +126,8 @@ async def test_whom_the_key_service_lets_reads_the_field_and_nobody_else(system:
     refused = dataclasses.replace(charge, name="charge-elsewhere")
     async with working(packer, [ship, refused]):
         await eventually(lambda: len(seen) == 20, "every order is shipped")
-
-        async def parked() -> bool:
-            return len(await everything(system.bus, "charge-elsewhere.dlq")) == 20
-
-        await eventually(parked, "every order that needs its card is parked")
+        [*_, dead] = await arrived(system, "charge-elsewhere.dlq", 20)
     assert all(isinstance(each.card, EncryptedValue) for each in seen)
-    [*_, dead] = await everything(system.bus, "charge-elsewhere.dlq")
     assert b"AccessDeniedException" in repr(dead.headers).encode()
     for topic in ("order.placed", "order.charged", "charge-elsewhere.dlq", "kms.audit", "kms.replies"):
         assert CARD.encode() not in await stored(system, topic), topic
@@ -139,13 +140,8 @@ async def test_a_batch_reads_and_publishes_encrypted_fields(system: System, tmp_
     cashier = process_of(system, "cashier", tmp_path)
     await publish(cashier, *[OrderPlaced(order_id=str(number), card=CARD) for number in range(5)])
     async with working(cashier, [charge_many]):
-
-        async def charged() -> bool:
-            return len(await everything(system.bus, "order.charged")) == 5
-
-        await eventually(charged, "every receipt is stored")
+        [receipt, *_] = await arrived(system, "order.charged", 5)
         sealer = await cashier.resources.get(encryption.open_encryptor)
-        [receipt, *_] = await everything(system.bus, "order.charged")
         opened = await sealer.decrypt(cashier.registry.decode(receipt.value, receipt.headers))
     assert isinstance(opened, OrderCharged)
     assert opened.receipt == {"card": CARD}
@@ -196,13 +192,7 @@ async def test_whoever_publishes_seals_and_a_replay_comes_to_the_same(tmp_path: 
     async with running_system(buses.Place("embedded:", tmp_path / "data"), own) as system:
         system_file.write(system.data_dir, system_file.System(pid=1, bus_url="embedded:", gateway_url=system.url))
         await system.key("alias/cards")
-
-        async def typed(*words: str) -> str:
-            words = ("--data-dir", str(system.data_dir), "--app", EXAMPLE, *words)
-            result = await asyncio.to_thread(lambda: CliRunner().invoke(commands, words))
-            assert result.exit_code == 0, result.output
-            return result.output
-
+        typed = functools.partial(asyncio.to_thread, Sixfold(system.data_dir).good, "--app", EXAMPLE)
         payment = f'{{"payment_id": "%s", "card": "{CARD_PREFIX}%s"}}'
         await typed("publish", "payment.requested", "--data", payment % ("p-1", "0001"))
         lines = tmp_path / "payments.ndjson"
@@ -218,16 +208,13 @@ async def test_whoever_publishes_seals_and_a_replay_comes_to_the_same(tmp_path: 
             answer = await client.request(CardChecked(number="1", card=f"{CARD_PREFIX}0006"), timeout_s=20)
             assert answer == CardKnown(number="1", owner=f"Ada, {CARD_PREFIX}0006")
 
-        async def taken() -> list[str]:
-            records = await system.records("payment.taken")
-            found = [system.process.registry.decode(each.value, each.headers) for each in records]
-            return sorted(each.card_ends for each in found) if len(found) == 5 else []  # type: ignore[attr-defined]
-
-        assert await eventually(taken, "five payments are taken") == ["0001", "0002", "0003", "0004", "0005"]
+        taken: list[Any] = [
+            system.process.registry.decode(each.value, each.headers)
+            for each in await arrived(system, "payment.taken", 5)
+        ]
+        assert sorted(each.card_ends for each in taken) == ["0001", "0002", "0003", "0004", "0005"]
         for topic in ("payment.requested", "card.checked", "system.replies"):
-            assert CARD_PREFIX.encode() not in b"".join(each.value or b"" for each in await system.records(topic)), (
-                topic
-            )
+            assert CARD_PREFIX.encode() not in await stored(system, topic), topic
 
         recording = tmp_path / "recording.ndjson"
         await typed("record", "take-payment", "--out", str(recording))

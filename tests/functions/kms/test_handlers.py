@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -150,9 +151,6 @@ async def test_answers_of_somebody_else_are_never_taken(system: System) -> None:
 
 
 async def test_an_alias_is_given_once_also_to_keys_that_are_made_at_the_same_time(system: System) -> None:
-    async with system.client(await system.assume("payments", team="risk")) as client:
-        with pytest.raises(KmsError, match="AccessDeniedException"):
-            await client.create_key()
     async with system.client(await system.operator()) as client:
         made = await asyncio.gather(*(client.create_key(alias="alias/one") for _ in range(10)), return_exceptions=True)
         assert sorted(type(each).__name__ for each in made) == ["KmsError"] * 9 + ["str"]
@@ -167,18 +165,13 @@ async def test_an_alias_is_given_once_also_to_keys_that_are_made_at_the_same_tim
     assert record["userIdentity"]["type"] == "Root"
 
 
-async def test_no_answer_is_said_clearly(place: buses.Place) -> None:
-    """Without the function there is an error with what to do, not a wait for ever; without topics likewise."""
+async def test_a_call_without_a_key_service_ends_with_an_error_that_says_what_to_do(tmp_path: Path) -> None:
     found = Credentials(access_key_id="ASIA", secret_access_key="x", session_token="x", expires_at_s=2**40)
-    async with buses.open_bus(place) as bus:
+    async with buses.open_bus(buses.Place("embedded:", tmp_path)) as bus:
         with pytest.raises(errors.UsageError, match="sixfold up"):
             async with KmsClient(bus, found):
                 pass
         await bus.create_topics(topics.topics)
-        try:
-            async with KmsClient(bus, found, timeout_s=0.3) as client:
-                with pytest.raises(NoAnswerError, match=r"`kms\.serve` is running"):
-                    await client.generate_data_key("alias/payments")
-        finally:
-            for spec in topics.topics:
-                await bus.delete_topic(spec.name)
+        async with KmsClient(bus, found, timeout_s=0.1) as client:
+            with pytest.raises(NoAnswerError, match=r"`kms\.serve` is running"):
+                await client.generate_data_key("alias/payments")

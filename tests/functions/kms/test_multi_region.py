@@ -73,10 +73,8 @@ def test_a_replica_becomes_the_primary_key_and_all_regions_know(north: Kms) -> N
     north("ReplicateKey", KeyId=key, ReplicaRegion=EAST)
     assert west.refused("UpdatePrimaryRegion", KeyId=key, PrimaryRegion=WEST) == "UnsupportedOperationException"
     north("UpdatePrimaryRegion", KeyId=key, PrimaryRegion=WEST)
-    regions = [NORTH, EAST]
-    assert family(north, key) == ("REPLICA", WEST, regions)
-    assert family(west, key) == ("PRIMARY", WEST, regions)
-    assert family(north.at(EAST), key) == ("REPLICA", WEST, regions)
+    for region, kind in ((NORTH, "REPLICA"), (WEST, "PRIMARY"), (EAST, "REPLICA")):
+        assert family(north.at(region), key) == (kind, WEST, [NORTH, EAST])
     assert north.refused("ReplicateKey", KeyId=key, ReplicaRegion="eu-west-1") == "UnsupportedOperationException"
     west("RotateKeyOnDemand", KeyId=key)
     sealed = west("Encrypt", KeyId=key, Plaintext=b"x")["CiphertextBlob"]
@@ -104,7 +102,7 @@ def test_a_primary_key_goes_after_its_last_replica(north: Kms) -> None:
     assert north.refused("DescribeKey", KeyId=key) == "NotFoundException"
 
 
-def test_who_replicates_needs_leave_in_both_regions(north: Kms) -> None:
+def test_who_replicates_needs_permission_in_both_regions(north: Kms) -> None:
     key = north.key(MultiRegion=True)
     allowed = caller("r")
     for denied in ("kms:ReplicateKey", "kms:CreateKey"):

@@ -40,8 +40,9 @@ def leaks(secrets: Iterable[bytes], places: dict[str, bytes]) -> list[str]:
     return [
         f"secret {number} in {name}"
         for number, secret in enumerate(secrets)
+        for spelling in set(spellings(secret))
         for name, content in places.items()
-        if any(spelling in content for spelling in spellings(secret))
+        if spelling in content
     ]
 
 
@@ -54,15 +55,6 @@ async def key_material(system: System) -> list[bytes]:
     domain = (await system.process.resources.get(open_vault)).domain()
     keys = await system.events(KeyChanged)
     return [key_store.unwrap(domain, key, version) for key in keys for version in key.versions]
-
-
-def test_the_search_finds_what_is_there() -> None:
-    secret = bytes(range(32))
-    for before in range(5):
-        text = base64.b64encode(b"x" * before + secret + b"tail")
-        assert leaks([secret], {"place": b"..." + text + b"..."})
-    assert leaks([secret], {"place": secret.hex().encode()})
-    assert not leaks([secret], {"place": bytes(1000)})
 
 
 async def test_no_secret_is_in_any_record_file_or_log(place: buses.Place, capfd: pytest.CaptureFixture[str]) -> None:
@@ -97,13 +89,10 @@ async def test_no_secret_is_in_any_record_file_or_log(place: buses.Place, capfd:
     after = files(place.data_dir, but={path_of(place.data_dir)})
     assert len(secrets) > 10
     assert any("kms.replies" in name for name in records)
-    assert leaks(secrets, records) == []
-    assert leaks(secrets, while_running) == []
-    assert leaks(secrets, after) == []
-    assert leaks(secrets, {"output": (output.out + output.err).encode()}) == []
-    assert leaks([base64.b64decode(root_key)], {"root": path_of(place.data_dir).read_bytes()}), (
-        "the search works on files, too"
-    )
+    for places in (records, while_running, after, {"output": (output.out + output.err).encode()}):
+        assert leaks(secrets, places) == []
+    root_file = {"root": path_of(place.data_dir).read_bytes()}
+    assert leaks([base64.b64decode(root_key)], root_file), "the search finds what is there"
 
 
 def shown(value: Any) -> str:

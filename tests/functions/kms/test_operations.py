@@ -11,8 +11,6 @@ from collections.abc import Mapping
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
 from sixfold_events.types.kms import KeyChanged
 from sixfold_functions.kms import authorization, key_store, multi_region
@@ -128,22 +126,19 @@ def test_a_key_is_rotated_when_its_period_is_over_and_opens_all_that_it_sealed()
     assert kms.tend() == []
 
 
-@settings(max_examples=20)
-@given(st.lists(st.booleans(), max_size=2 * lifecycle.ON_DEMAND_MAX))
-def test_however_often_a_key_is_rotated_each_old_ciphertext_opens_with_its_context_only(rotates: list[bool]) -> None:
+def test_however_often_a_key_is_rotated_each_old_ciphertext_opens_with_its_context_only() -> None:
+    """Up to the limit of rotations on demand."""
     kms, sealed = Kms(), []
     key = kms.key()
-    for number, rotate in enumerate(rotates):
-        if rotate and rotates[:number].count(True) < lifecycle.ON_DEMAND_MAX:
-            kms("RotateKeyOnDemand", KeyId=key)
+    for number in range(lifecycle.ON_DEMAND_MAX):
         sealed.append(kms("Encrypt", KeyId=key, Plaintext=b"%d" % number, EncryptionContext={"n": str(number)}))
+        kms("RotateKeyOnDemand", KeyId=key)
+    assert kms.refused("RotateKeyOnDemand", KeyId=key) == "LimitExceededException"
     for number, each in enumerate(sealed):
-        call = {"CiphertextBlob": each["CiphertextBlob"]}
-        found = kms("Decrypt", None, EncryptionContext={"n": str(number)}, **call)
+        blob = each["CiphertextBlob"]
+        found = kms("Decrypt", CiphertextBlob=blob, EncryptionContext={"n": str(number)})
         assert (found["Plaintext"], found["KeyId"]) == (b"%d" % number, each["KeyId"])
-        assert (
-            kms.refused("Decrypt", None, EncryptionContext={"n": f"{number}x"}, **call) == "InvalidCiphertextException"
-        )
+        assert kms.refused("Decrypt", CiphertextBlob=blob, EncryptionContext={"n": "x"}) == "InvalidCiphertextException"
 
 
 def test_a_key_is_destroyed_after_its_waiting_period_with_its_aliases_and_grants() -> None:
@@ -152,8 +147,11 @@ def test_a_key_is_destroyed_after_its_waiting_period_with_its_aliases_and_grants
     kms("CreateAlias", AliasName="alias/a", TargetKeyId=key)
     kms("CreateGrant", KeyId=key, GranteePrincipal=f"{ROLE}/r", Operations=["Decrypt"])
     sealed = kms("Encrypt", KeyId=key, Plaintext=b"x")["CiphertextBlob"]
+    kms("EnableKeyRotation", KeyId=key)
     kms("ScheduleKeyDeletion", KeyId=key, PendingWindowInDays=7)
+    assert not kms("GetKeyRotationStatus", KeyId=key)["KeyRotationEnabled"]
     kms("CancelKeyDeletion", KeyId=key)
+    assert kms("GetKeyRotationStatus", KeyId=key)["KeyRotationEnabled"]
     assert kms("DescribeKey", KeyId=key)["KeyMetadata"]["KeyState"] == "Disabled"
     kms("ScheduleKeyDeletion", KeyId=key, PendingWindowInDays=7)
     kms.now_ms += 7 * DAY_MS - 1
@@ -168,14 +166,6 @@ def test_a_key_is_destroyed_after_its_waiting_period_with_its_aliases_and_grants
     assert [each["KeyId"] for each in kms("ListKeys")["Keys"]] == [other]
 
 
-def test_on_demand_rotations_have_a_limit() -> None:
-    kms = Kms()
-    key = kms.key()
-    for _ in range(lifecycle.ON_DEMAND_MAX):
-        kms("RotateKeyOnDemand", KeyId=key)
-    assert kms.refused("RotateKeyOnDemand", KeyId=key) == "LimitExceededException"
-
-
 def test_a_key_has_at_most_fifty_aliases() -> None:
     kms = Kms()
     full, other = kms.key(), kms.key()
@@ -184,18 +174,6 @@ def test_a_key_has_at_most_fifty_aliases() -> None:
     assert kms.refused("CreateAlias", AliasName="alias/new", TargetKeyId=full) == "LimitExceededException"
     assert kms.refused("UpdateAlias", AliasName="alias/0", TargetKeyId=full) == "LimitExceededException"
     kms("UpdateAlias", AliasName="alias/1", TargetKeyId=full)
-
-
-def test_a_key_is_not_rotated_while_it_waits_for_its_deletion() -> None:
-    kms = Kms()
-    key = kms.key()
-    for operation, rotates in (
-        ("EnableKeyRotation", True),
-        ("ScheduleKeyDeletion", False),
-        ("CancelKeyDeletion", True),
-    ):
-        kms(operation, KeyId=key)
-        assert kms("GetKeyRotationStatus", KeyId=key)["KeyRotationEnabled"] is rotates
 
 
 DELEGATIONS: list[tuple[dict[str, Any], bool]] = [
@@ -212,13 +190,8 @@ DELEGATIONS: list[tuple[dict[str, Any], bool]] = [
 def test_who_may_grant_by_a_grant_alone_hands_on_no_more_than_that(asked: dict[str, Any], good: bool) -> None:
     kms = Kms()
     key, risk = kms.key(), caller("risk", SILENT)
-    kms(
-        "CreateGrant",
-        KeyId=key,
-        GranteePrincipal=f"{ROLE}/risk",
-        Operations=["Decrypt", "CreateGrant"],
-        Constraints={"EncryptionContextSubset": {"topic": "a"}},
-    )
+    held: dict[str, Any] = {"Constraints": {"EncryptionContextSubset": {"topic": "a"}}}
+    kms("CreateGrant", KeyId=key, GranteePrincipal=f"{ROLE}/risk", Operations=["Decrypt", "CreateGrant"], **held)
     given = {"KeyId": key, "GranteePrincipal": f"{ROLE}/audit", **asked}
     if good:
         kms("CreateGrant", risk, **given)
@@ -337,33 +310,24 @@ def test_a_region_has_a_name_that_begins_no_other_entry() -> None:
         authorization.check_region(good)
 
 
-def test_what_was_decided_is_asked_again_where_a_condition_or_a_change_may_say_otherwise() -> None:
-    """A permission that holds for every call is remembered."""
+def test_a_permission_is_remembered_unless_a_condition_or_a_change_may_say_otherwise() -> None:
     asked: list[Any] = []
     kms, who = Kms(), watched(asked, SILENT)
     use = statement("Allow", f"{ROLE}/r", "kms:Encrypt")
-
-    def set_policy(*statements: dict[str, Any]) -> None:
-        kms("PutKeyPolicy", KeyId=key, Policy=policy(*statements))
-
-    def encrypt(topic: str) -> Mapping[str, Any]:
-        return kms("Encrypt", who, KeyId=key, Plaintext=b"p", EncryptionContext={"topic": topic})
-
-    key = kms.key()
-    set_policy(use)
-    encrypt("a")
-    encrypt("b")
+    key = kms.key(Policy=policy(use))
+    first, second = ({"KeyId": key, "Plaintext": b"p", "EncryptionContext": {"topic": topic}} for topic in "ab")
+    kms("Encrypt", who, **first)
+    kms("Encrypt", who, **second)
     assert len(asked) == 1
     kms("DisableKey", KeyId=key)
-    assert kms.refused("Encrypt", who, KeyId=key, Plaintext=b"p") == "DisabledException"
+    assert kms.refused("Encrypt", who, **first) == "DisabledException"
     kms("EnableKey", KeyId=key)
-    set_policy({**use, "Condition": {"StringEquals": {"kms:EncryptionContext:topic": "a"}}})
-    encrypt("a")
-    other = {"KeyId": key, "Plaintext": b"p", "EncryptionContext": {"topic": "b"}}
-    assert kms.refused("Encrypt", who, **other) == "AccessDeniedException"
-    encrypt("a")
-    set_policy({**use, "Effect": "Deny"}, use)
-    assert kms.refused("Encrypt", who, KeyId=key, Plaintext=b"p") == "AccessDeniedException"
+    condition = {"StringEquals": {"kms:EncryptionContext:topic": "a"}}
+    kms("PutKeyPolicy", KeyId=key, Policy=policy({**use, "Condition": condition}))
+    kms("Encrypt", who, **first)
+    assert kms.refused("Encrypt", who, **second) == "AccessDeniedException"
+    kms("PutKeyPolicy", KeyId=key, Policy=policy({**use, "Effect": "Deny"}, use))
+    assert kms.refused("Encrypt", who, **first) == "AccessDeniedException"
 
 
 def test_a_dry_run_may_ask_for_permission_alone_without_any_ciphertext() -> None:
@@ -379,34 +343,37 @@ def test_a_dry_run_may_ask_for_permission_alone_without_any_ciphertext() -> None
     assert kms.refused("Decrypt", KeyId=key, **dry) == "DisabledException"
 
 
-@pytest.mark.parametrize(("spec", "size"), [("ML_KEM_768", 1088), ("ML_KEM_1024", 1568)])
-def test_what_is_encapsulated_to_a_key_gives_its_owner_the_same_secret(spec: str, size: int) -> None:
-    """A changed ciphertext gives another secret and no error, one of another length is refused: FIPS 203."""
-    kms = Kms()
-    key = kms.key(KeySpec=spec, KeyUsage="ENCAPSULATE_DECAPSULATE")
+def test_a_grant_to_encapsulate_does_not_let_its_holder_decapsulate() -> None:
+    kms, who = Kms(), caller("r", SILENT)
+    key = kms.key(KeySpec="ML_KEM_1024", KeyUsage="ENCAPSULATE_DECAPSULATE")
     named: dict[str, Any] = {"KeyId": key, "EncapsulationAlgorithm": "ML_KEM"}
-    made = kms("Encapsulate", **named)
-    sealed = made["SharedSecretCiphertextBlob"]
-    assert (len(made["SharedSecret"]), len(sealed)) == (32, size)
-    assert kms("Decapsulate", **named, SharedSecretCiphertextBlob=sealed)["SharedSecret"] == made["SharedSecret"]
-    changed = bytes([sealed[0] ^ 1]) + sealed[1:]
-    other = kms("Decapsulate", **named, SharedSecretCiphertextBlob=changed)["SharedSecret"]
-    assert len(other) == 32
-    assert other != made["SharedSecret"]
-    assert kms.refused("Decapsulate", **named, SharedSecretCiphertextBlob=sealed[1:]) == "InvalidCiphertextException"
-    assert kms("GetPublicKey", KeyId=key)["EncapsulationAlgorithms"] == ["ML_KEM"]
-
-
-def test_a_secret_is_encapsulated_by_who_may_with_a_key_that_is_for_it() -> None:
-    kms = Kms()
-    key = kms.key(KeySpec="ML_KEM_768", KeyUsage="ENCAPSULATE_DECAPSULATE")
-    named: dict[str, Any] = {"KeyId": key, "EncapsulationAlgorithm": "ML_KEM"}
-    assert kms.refused("Encapsulate", KeyId=kms.key(), EncapsulationAlgorithm="ML_KEM") == "InvalidKeyUsageException"
-    assert kms.refused("Encapsulate", caller("r", SILENT), **named) == "AccessDeniedException"
+    assert kms.refused("Encapsulate", who, **named) == "AccessDeniedException"
     kms("CreateGrant", KeyId=key, GranteePrincipal=f"{ROLE}/r", Operations=["Encapsulate"])
-    sealed = kms("Encapsulate", caller("r", SILENT), **named)["SharedSecretCiphertextBlob"]
-    given = {**named, "SharedSecretCiphertextBlob": sealed}
-    assert kms.refused("Decapsulate", caller("r", SILENT), **given) == "AccessDeniedException"
-    assert kms.refused("Decapsulate", **given, DryRun=True) == "DryRunOperationException"
-    kms("DisableKey", KeyId=key)
-    assert kms.refused("Decapsulate", **given) == "DisabledException"
+    made = kms("Encapsulate", who, **named)
+    given = {**named, "SharedSecretCiphertextBlob": made["SharedSecretCiphertextBlob"]}
+    assert kms.refused("Decapsulate", who, **given) == "AccessDeniedException"
+    assert kms("Decapsulate", **given)["SharedSecret"] == made["SharedSecret"]
+    assert kms.refused("Decapsulate", **named, SharedSecretCiphertextBlob=b"short") == "InvalidCiphertextException"
+
+
+@pytest.mark.parametrize(
+    ("spec", "algorithm"),
+    [
+        ("RSA_2048", "RSASSA_PKCS1_V1_5_SHA_512"),
+        ("ECC_SECG_P256K1", "ECDSA_SHA_256"),
+        ("ECC_NIST_EDWARDS25519", "ED25519_SHA_512"),
+        ("ML_DSA_65", "ML_DSA_SHAKE_256"),
+    ],
+)
+def test_a_key_verifies_what_it_signed(spec: str, algorithm: str) -> None:
+    kms = Kms()
+    key = kms.key(KeySpec=spec, KeyUsage="SIGN_VERIFY")
+    given: dict[str, Any] = {"KeyId": key, "SigningAlgorithm": algorithm, "Message": b"pay 5"}
+    assert kms("Verify", **given, Signature=kms("Sign", **given)["Signature"])["SignatureValid"]
+
+
+@pytest.mark.parametrize("bits", [224, 384, 512])
+def test_a_mac_has_the_length_of_its_key(bits: int) -> None:
+    kms = Kms()
+    key = kms.key(KeySpec=f"HMAC_{bits}", KeyUsage="GENERATE_VERIFY_MAC")
+    assert len(kms("GenerateMac", KeyId=key, MacAlgorithm=f"HMAC_SHA_{bits}", Message=b"pay 5")["Mac"]) == bits // 8

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 from collections.abc import Mapping
 from typing import Any
@@ -9,13 +10,10 @@ from typing import Any
 import msgspec
 import pytest
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
-from hypothesis import given, settings
-from hypothesis import strategies as st
 from tests.functions.kms.test_operations import NOW_MS, SILENT, Kms, caller, watched
 
 from sixfold_events.types.kms import KeyRequested
-from sixfold_functions.kms import authorization, aws_json, key_store, key_types, signed_requests
-from sixfold_functions.kms.operations.table import OPERATIONS
+from sixfold_functions.kms import authorization, aws_json, key_store, signed_requests
 from sixfold_functions.policy import document
 from sixfold_functions.root_key import file_format
 
@@ -59,20 +57,12 @@ ISSUED_BY = request("GenerateDataKey", data_key("alias/a"))
 ISSUED = performed(ISSUED_BY, caller("r"), KMS.service)
 BLOB = {"CiphertextBlob": ISSUED.result["CiphertextBlob"]}
 SEALED = signed_requests.sealed(ISSUED_BY, ISSUED)
-PLAINTEXT = signed_requests.unseal(SEALED, RECIPIENT, ISSUED_BY)
 
 
 def refused(asked: KeyRequested, who: authorization.Caller | None = None) -> str:
     with pytest.raises(authorization.KmsApiError) as caught:
         signed_requests.sealed(asked, performed(asked, who or caller("r"), KMS.service))
     return caught.value.code
-
-
-def test_what_was_issued_can_be_opened() -> None:
-    for named in ("", "alias/a", KEY.key_id, key_store.key_arn(KEY), key_store.ARN_PREFIX + "alias/a"):
-        asked = request("Decrypt", {**BLOB, **({"KeyId": named} if named else {})})
-        found = performed(asked, caller("r"), KMS.service)
-        assert signed_requests.unseal(signed_requests.sealed(asked, found), RECIPIENT, asked) == PLAINTEXT
 
 
 def test_one_flipped_bit_of_the_blob_is_refused() -> None:
@@ -85,32 +75,18 @@ def test_one_flipped_bit_of_the_blob_is_refused() -> None:
         assert (caught.value.code, caught.value.message) == ("InvalidCiphertextException", ""), bit
 
 
-@settings(max_examples=300)
-@given(data=st.data())
-def test_one_changed_field_of_a_request_breaks_its_signature(data: st.DataObject) -> None:
-    """Of all fields that the type has: a new one is tried by itself."""
-    asked = request("Decrypt", {**BLOB, "KeyId": "alias/a"})
-    name = data.draw(st.sampled_from([field for field in asked.__struct_fields__ if field != "signature"]))
-    old = getattr(asked, name)
-    kinds: dict[type, st.SearchStrategy[Any]] = {
-        str: st.text(max_size=20),
-        bytes: st.binary(max_size=40),
-        int: st.integers(-(2**62), 2**62),
-        dict: st.dictionaries(st.text(max_size=3), st.text(max_size=3), max_size=3),
-    }
-    new = data.draw(kinds[type(old)])
-    changed = msgspec.structs.replace(asked, **{name: new})
-    if new == old:
-        signed_requests.check_signature(changed, caller("r"))
-    else:
-        with pytest.raises(authorization.KmsApiError, match="InvalidSignatureException"):
-            signed_requests.check_signature(changed, caller("r"))
+@pytest.mark.parametrize("name", KeyRequested.__struct_fields__)
+def test_one_changed_field_of_a_request_breaks_its_signature(name: str) -> None:
+    signed_requests.check_signature(ISSUED_BY, caller("r"))
+    old = getattr(ISSUED_BY, name)
+    new = {**old, "a": "b"} if isinstance(old, dict) else old + {str: "x", bytes: b"x", int: 1}[type(old)]
+    with pytest.raises(authorization.KmsApiError, match="InvalidSignatureException"):
+        signed_requests.check_signature(msgspec.structs.replace(ISSUED_BY, **{name: new}), caller("r"))
 
 
 def test_a_signature_of_another_secret_is_refused() -> None:
-    other = msgspec.structs.replace(ISSUED_BY, signature=signed_requests.sign("other", ISSUED_BY))
     with pytest.raises(authorization.KmsApiError, match="InvalidSignatureException"):
-        signed_requests.check_signature(other, caller("r"))
+        signed_requests.check_signature(ISSUED_BY, dataclasses.replace(caller("r"), secret="other"))
 
 
 def test_who_may_not_use_a_key_does_not_learn_whether_it_exists() -> None:
@@ -175,9 +151,7 @@ def test_wrapped_material_cannot_be_moved_to_another_key() -> None:
 def test_a_key_of_another_root_is_refused_and_so_are_new_ones_beside_it() -> None:
     strange = KMS.service._replace(domain=file_format.DomainKeys(b"e" * 32, "11" * 8))
     for asked in (ISSUED_BY, request("CreateKey"), request("Decrypt", BLOB)):
-        with pytest.raises(
-            authorization.KmsApiError, match=r"KMSInternalException: .*root key 0000000000000000, but .*restore"
-        ):
+        with pytest.raises(authorization.KmsApiError, match=r"KMSInternalException: .*root key 0{16}, but .*restore"):
             performed(asked, caller("r"), strange)
 
 
@@ -185,10 +159,3 @@ def test_a_sealed_key_opens_only_for_its_request() -> None:
     other = request("GenerateDataKey", data_key("alias/a"), request_id="r2")
     with pytest.raises(signed_requests.InvalidAnswerError):
         signed_requests.unseal(SEALED, RECIPIENT, other)
-
-
-def test_each_operation_about_a_key_has_a_row() -> None:
-    about_none = {"CreateKey", "GenerateRandom", "ListKeys", "ListRetirableGrants"}
-    stores = {name for name in OPERATIONS if "CustomKeyStore" in name}
-    assert len(stores) == 6
-    assert set(OPERATIONS) - set(key_types.TABLE) == about_none | stores

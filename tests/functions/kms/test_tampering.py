@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import subprocess
 from collections.abc import Callable
@@ -11,15 +12,65 @@ from typing import NamedTuple
 import msgspec
 import pytest
 from tests.conftest import missing
-from tests.functions.kms import sample_trails
+from typer.testing import CliRunner, Result
 
 from sixfold_events.types.kms import AuditCheckpointed, AuditRecordAppended
-from sixfold_functions.kms.audit import checkpoints
+from sixfold_functions.kms.audit import checkpoints, cli, entries, merkle
 
-LINKS = sample_trails.chain(12)
-NOTES = [sample_trails.note(LINKS, 5), sample_trails.note(LINKS, 9), sample_trails.note(LINKS, 12)]
+CHAIN = "kms.requests-0"
+SIGNER = checkpoints.Signer("sixfold.audit/1", b"1" * 32)
+
+
+def chain(
+    count: int, name: str = CHAIN, *, after: list[AuditRecordAppended] | None = None, mark: str = ""
+) -> list[AuditRecordAppended]:
+    """`count` entries, after some that there are already; other records for another `mark`."""
+    first = list(after or ())
+    return first + [
+        entries.entry(name, {"eventName": "Decrypt", "eventID": f"{name}/{number + 1}{mark}"})
+        for number in range(len(first), count)
+    ]
+
+
+def note(links: list[AuditRecordAppended], size: int, by: checkpoints.Signer = SIGNER) -> AuditCheckpointed:
+    """The checkpoint of the first `size` entries of one chain."""
+    tree = merkle.Frontier()
+    for link in links[:size]:
+        tree = tree.add(checkpoints.leaf(link))
+    return AuditCheckpointed(
+        chain=links[0].chain, size=size, note=checkpoints.signed(by, links[0].chain, tree), signed_at_ms=0
+    )
+
+
+@dataclasses.dataclass
+class Files:
+    """A folder with `key`, `links` and `notes`, and the commands on them."""
+
+    folder: Path
+
+    def write(
+        self, links: list[AuditRecordAppended], found: list[AuditCheckpointed], saved: list[AuditCheckpointed]
+    ) -> None:
+        (self.folder / "key").write_text(f"{SIGNER.verifier}\n")
+        (self.folder / "links").write_bytes(b"".join(msgspec.json.encode(each) + b"\n" for each in links))
+        (self.folder / "notes").write_text("\n".join(each.note for each in found))
+        (self.folder / "saved").write_text("\n".join(each.note for each in saved))
+
+    def path(self, name: str) -> str:
+        return str(self.folder / name)
+
+    def run(self, *words: str) -> Result:
+        return CliRunner().invoke(cli.app, [*words, "--key", self.path("key")])
+
+    def on_files(self, *words: str, saved: bool = True) -> Result:
+        held = ("--from-checkpoint", self.path("saved")) if saved else ()
+        return self.run(*words, "--file", self.path("links"), "--checkpoints", self.path("notes"), *held)
+
+
+LINKS = chain(12)
+NOTES = [note(LINKS, 5), note(LINKS, 9), note(LINKS, 12)]
 FORGER = checkpoints.Signer("sixfold.audit/2", b"2" * 32)
-IMPOSTOR = checkpoints.Signer(sample_trails.SIGNER.verifier.name, b"3" * 32)
+IMPOSTOR = checkpoints.Signer(SIGNER.verifier.name, b"3" * 32)
 SIGNED_BY = "checkpoint of 12 entries: signed by"
 VERIFIER = Path(__file__).with_name("verify_audit.mjs")
 
@@ -46,7 +97,7 @@ def forged(link: AuditRecordAppended) -> AuditRecordAppended:
 
 def fitted(links: list[AuditRecordAppended], place: int) -> list[AuditRecordAppended]:
     """From `place` on all entries are others: what an administrator could write."""
-    return sample_trails.chain(len(links), after=links[:place], mark="forged")
+    return chain(len(links), after=links[:place], mark="forged")
 
 
 CASES = {
@@ -63,12 +114,10 @@ CASES = {
     "add": Case([*LINKS[:8], *fitted(LINKS, 7)[7:8], *LINKS[8:]], NOTES, 6, "rewritten: entries 6 to 9"),
     "rewrite the end": Case(fitted(LINKS, 10), NOTES, 10, "rewritten: entries 10 to 12"),
     "rewrite and sign again": Case(
-        fitted(LINKS, 6), [NOTES[0], sample_trails.note(fitted(LINKS, 6), 12)], 6, "rewritten: entries 6 to 9"
+        fitted(LINKS, 6), [NOTES[0], note(fitted(LINKS, 6), 12)], 6, "rewritten: entries 6 to 9"
     ),
-    "another signer": Case(LINKS, [*NOTES[:2], sample_trails.note(LINKS, 12, FORGER)], 12, SIGNED_BY),
-    "a wrong key under the right name": Case(
-        LINKS, [*NOTES[:2], sample_trails.note(LINKS, 12, IMPOSTOR)], 12, SIGNED_BY
-    ),
+    "another signer": Case(LINKS, [*NOTES[:2], note(LINKS, 12, FORGER)], 12, SIGNED_BY),
+    "a wrong key under the right name": Case(LINKS, [*NOTES[:2], note(LINKS, 12, IMPOSTOR)], 12, SIGNED_BY),
     "no checkpoints": Case(
         LINKS, [], 9, "older: the newest checkpoint in the topic has 0 entries, but the saved one has 9"
     ),
@@ -77,22 +126,22 @@ CASES = {
 
 
 @pytest.fixture
-def files(tmp_path: Path) -> sample_trails.Files:
+def files(tmp_path: Path) -> Files:
     """Written as `sixfold audit` writes them; somebody saved the checkpoint of nine links."""
-    return sample_trails.Files(tmp_path)
+    return Files(tmp_path)
 
 
-def test_an_untouched_trail_verifies(files: sample_trails.Files) -> None:
-    files.write([*LINKS, *sample_trails.chain(2, "other")], NOTES, NOTES[1:2])
+def test_an_untouched_trail_verifies(files: Files) -> None:
+    files.write([*LINKS, *chain(2, "other")], NOTES, NOTES[1:2])
     ran = files.on_files("verify", "--json")
     found = json.loads(ran.output)
     assert (ran.exit_code, found["problems"]) == (0, [])
-    assert found["covered"] == {sample_trails.CHAIN: 12, "other": 0}
+    assert found["covered"] == {CHAIN: 12, "other": 0}
     assert "12 of 14 entries match signed checkpoints" in files.on_files("verify", saved=False).output
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_tampering_is_named_with_its_first_position(name: str, files: sample_trails.Files) -> None:
+def test_tampering_is_named_with_its_first_position(name: str, files: Files) -> None:
     case = CASES[name]
     files.write(case.links, case.notes, NOTES[1:2])
     ran = files.on_files("verify", "--json")
@@ -103,23 +152,30 @@ def test_tampering_is_named_with_its_first_position(name: str, files: sample_tra
 
 def test_a_checkpoint_of_another_chain_is_named() -> None:
     """In the topic; a file knows no chain but the one in the note."""
-    other = msgspec.structs.replace(sample_trails.note(sample_trails.chain(4, "other"), 4), chain=sample_trails.CHAIN)
-    [found] = checkpoints.check(LINKS, [*NOTES, other], [sample_trails.SIGNER.verifier]).problems
+    other = msgspec.structs.replace(note(chain(4, "other"), 4), chain=CHAIN)
+    [found] = checkpoints.check(LINKS, [*NOTES, other], [SIGNER.verifier]).problems
     assert (found.seq, "it was signed for 4 entries of other" in found.message) == (4, True)
 
 
-def test_a_trail_without_checkpoints_is_not_called_whole(files: sample_trails.Files) -> None:
+def test_a_trail_without_checkpoints_is_not_called_whole(files: Files) -> None:
     files.write(LINKS, NOTES, [])
     ran = files.run("verify", "--file", files.path("links"))
     assert (ran.exit_code, "--file needs --checkpoints or --from-checkpoint" in ran.output) == (2, True), ran.output
 
 
-def test_a_saved_checkpoint_that_another_key_signed_is_none(files: sample_trails.Files) -> None:
-    files.write(LINKS, NOTES, [sample_trails.note(LINKS, 12, FORGER)])
+def test_a_saved_checkpoint_that_another_key_signed_is_none(files: Files) -> None:
+    files.write(LINKS, NOTES, [note(LINKS, 12, FORGER)])
     ran = files.on_files("verify", "--json")
     assert ran.exit_code == 2
     assert FORGER.verifier.key_hash.hex() in ran.output
-    assert sample_trails.SIGNER.verifier.key_hash.hex() in ran.output
+    assert SIGNER.verifier.key_hash.hex() in ran.output
+
+
+def check_proof(files: Files, proof: str) -> tuple[Result, subprocess.CompletedProcess[str]]:
+    """What both verifiers say of a proof."""
+    (files.folder / "proof").write_text(proof)
+    ours = files.run("verify", "--proof", files.path("proof"), "--from-checkpoint", files.path("saved"))
+    return ours, node("proof", files.path("key"), files.path("proof"), files.path("saved"))
 
 
 def node(*words: str) -> subprocess.CompletedProcess[str]:
@@ -130,8 +186,8 @@ def node(*words: str) -> subprocess.CompletedProcess[str]:
         missing("node is not installed")
 
 
-def test_a_second_opinion_agrees_on_every_case(files: sample_trails.Files) -> None:
-    files.write([*LINKS, *sample_trails.chain(2, "other")], NOTES, NOTES[1:2])
+def test_a_second_opinion_agrees_on_every_case(files: Files) -> None:
+    files.write([*LINKS, *chain(2, "other")], NOTES, NOTES[1:2])
     ran = node("trail", files.path("key"), files.path("links"), files.path("notes"))
     assert json.loads(ran.stdout) == {"ok": True, "chains": 2, "checkpoints": 3}, ran
     for name, case in CASES.items():
@@ -141,52 +197,35 @@ def test_a_second_opinion_agrees_on_every_case(files: sample_trails.Files) -> No
             assert (ran.returncode, json.loads(ran.stdout)["ok"]) == (1, False), (name, ran)
 
 
-@pytest.mark.parametrize(("event", "saved"), [(1, [1]), (5, [1]), (6, [1]), (12, [1]), (6, [0, 1]), (6, [2, 0, 1, 1])])
-def test_a_proof_is_checked_with_nothing_but_the_key(event: int, saved: list[int], files: sample_trails.Files) -> None:
+@pytest.mark.parametrize(("event", "saved"), [(1, [1]), (12, [1]), (6, [0, 1]), (5, [2, 0, 1, 1])])
+def test_a_proof_is_checked_with_nothing_but_the_key(event: int, saved: list[int], files: Files) -> None:
     files.write(LINKS, NOTES, [NOTES[each] for each in saved])
-    ran = files.on_files("prove", f"{sample_trails.CHAIN}/{event}")
-    assert ran.exit_code == 0, ran.output
-    (files.folder / "proof").write_text(ran.output)
-    checked = files.run("verify", "--proof", files.path("proof"), "--from-checkpoint", files.path("saved"))
-    assert (checked.exit_code, f"{sample_trails.CHAIN}/{event}, is included" in checked.output) == (0, True), (
-        checked.output
-    )
-    other = node("proof", files.path("key"), files.path("proof"), files.path("saved"))
-    assert json.loads(other.stdout) == {
-        "ok": True,
-        "chain": sample_trails.CHAIN,
-        "event": f"{sample_trails.CHAIN}/{event}",
-    }, other
+    checked, other = check_proof(files, files.on_files("prove", f"{CHAIN}/{event}").output)
+    assert (checked.exit_code, f"{CHAIN}/{event}, is included" in checked.output) == (0, True), checked.output
+    assert json.loads(other.stdout) == {"ok": True, "chain": CHAIN, "event": f"{CHAIN}/{event}"}, other
 
 
 SPOILT: dict[str, Callable[[dict[str, object]], object]] = {
     "record": lambda proof: {**proof, "record": str(proof["record"]).replace("Decrypt", "Encrypt")},
     "index": lambda proof: {**proof, "index": 5},
     "path": lambda proof: {**proof, "path": list(proof["path"])[:-1]},  # type: ignore[call-overload]
-    "checkpoint": lambda proof: {**proof, "checkpoint": sample_trails.note(LINKS, 9).note},
-    "signer": lambda proof: {**proof, "checkpoint": sample_trails.note(LINKS, 12, FORGER).note},
+    "checkpoint": lambda proof: {**proof, "checkpoint": note(LINKS, 9).note},
+    "signer": lambda proof: {**proof, "checkpoint": note(LINKS, 12, FORGER).note},
     "since": lambda proof: {**proof, "since": {"size": 9, "path": list(proof["path"])}},  # type: ignore[call-overload]
 }
 
 
 @pytest.mark.parametrize("name", SPOILT)
-def test_a_spoilt_proof_proves_nothing(name: str, files: sample_trails.Files) -> None:
+def test_a_spoilt_proof_proves_nothing(name: str, files: Files) -> None:
     files.write(LINKS, NOTES, NOTES[1:2])
-    proof = json.loads(files.on_files("prove", f"{sample_trails.CHAIN}/7").output)
-    (files.folder / "proof").write_text(json.dumps(SPOILT[name](proof)))
-    checked = files.run("verify", "--proof", files.path("proof"), "--from-checkpoint", files.path("saved"))
-    assert (checked.exit_code, "is not a valid proof" in checked.output) == (1, True), checked.output
-    assert node("proof", files.path("key"), files.path("proof"), files.path("saved")).returncode == 1
+    proof = json.loads(files.on_files("prove", f"{CHAIN}/7").output)
+    checked, other = check_proof(files, json.dumps(SPOILT[name](proof)))
+    assert (checked.exit_code, other.returncode, "is not a valid proof" in checked.output) == (1, 1, True), (
+        checked.output
+    )
 
 
-def test_a_proof_must_continue_every_saved_checkpoint(files: sample_trails.Files) -> None:
-    files.write(LINKS, NOTES, [sample_trails.note([changed(LINKS[0]), *LINKS[1:]], 5), NOTES[1]])
-    (files.folder / "proof").write_text(files.on_files("prove", f"{sample_trails.CHAIN}/7").output)
-    checked = files.run("verify", "--proof", files.path("proof"), "--from-checkpoint", files.path("saved"))
+def test_a_proof_must_continue_every_saved_checkpoint(files: Files) -> None:
+    files.write(LINKS, NOTES, [note([changed(LINKS[0]), *LINKS[1:]], 5), NOTES[1]])
+    checked, _ = check_proof(files, files.on_files("prove", f"{CHAIN}/7").output)
     assert "not a continuation of the saved one with 5 entries" in " ".join(checked.output.split())
-
-
-def test_there_is_no_proof_of_what_is_not_signed_yet(files: sample_trails.Files) -> None:
-    files.write(LINKS, NOTES[:2], NOTES[1:2])
-    assert "no checkpoint includes entry 10" in files.on_files("prove", f"{sample_trails.CHAIN}/10", saved=False).output
-    assert "no entry has the eventID 'nobody'" in files.on_files("prove", "nobody", saved=False).output

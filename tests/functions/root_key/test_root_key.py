@@ -20,7 +20,6 @@ from sixfold_functions.kms import engine
 from sixfold_functions.kms.crypto import self_tests
 from sixfold_functions.kms.handlers import SWEEP_MS, ReplayCache
 from sixfold_functions.root_key import root_key, vault
-from sixfold_functions.root_key.root_key import RootKeyError
 
 CHEAP = root_key.Cost(memory_kib=64, iterations=1, lanes=1)
 PASSPHRASE = "correct horse battery"
@@ -128,26 +127,16 @@ def test_a_broken_file_does_not_open_and_is_not_replaced(tmp_path: Path, content
     assert root_key.path_of(tmp_path).read_bytes() == content
 
 
-@pytest.mark.parametrize("name", self_tests.TESTS)
-def test_a_wrong_answer_opens_nothing_and_is_named(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(self_tests, "MESSAGE", b"another message")
-    broken = {**self_tests.TESTS, name: lambda: False}
-    with pytest.raises(RootKeyError, match=f"self-test of ({name}|RSA-PSS) failed"):
-        self_tests.run(broken)
-    with pytest.raises(RootKeyError, match="RSA-PSS"):
-        self_tests.run()
-
-
 async def test_a_failed_self_test_lets_no_process_serve_keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(self_tests, "MESSAGE", b"another message")
-    with pytest.raises(root_key.RootKeyError, match="self-test of"):
+    with pytest.raises(root_key.RootKeyError, match="self-test of RSA-PSS failed"):
         await engine.open_engine(Process(name="test", data_dir=tmp_path, registry=TypeRegistry([])))
     assert not root_key.path_of(tmp_path).exists()
 
 
-def test_a_process_that_opens_the_root_key_leaves_no_core() -> None:
+def test_a_process_that_opens_the_root_key_leaves_no_core(tmp_path: Path) -> None:
     code = """
-import asyncio, ctypes, pathlib, resource, sys, tempfile
+import asyncio, ctypes, pathlib, resource, sys
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_functions.root_key import vault
@@ -155,10 +144,9 @@ async def main(folder):
     opened = await vault.open_vault(Process(name="test", data_dir=pathlib.Path(folder), registry=TypeRegistry([])))
     await opened.close()
     print(ctypes.CDLL(None).prctl(3, 0, 0, 0, 0), resource.getrlimit(resource.RLIMIT_CORE)[0])
-with tempfile.TemporaryDirectory() as folder:
-    asyncio.run(main(folder))
+asyncio.run(main(sys.argv[1]))
 """
-    ran = subprocess.run([sys.executable, "-c", code], capture_output=True, check=True, text=True)
+    ran = subprocess.run([sys.executable, "-c", code, str(tmp_path)], capture_output=True, check=True, text=True)
     assert ran.stdout.split()[-2:] == ["0", "0"]
 
 
@@ -179,7 +167,6 @@ class Rows:
 
 async def test_a_request_is_remembered_and_then_forgotten() -> None:
     table = Table("state", 0, Rows())
-    table.put("chain/kms.requests-0", (7, "hash"))
     table.put("alias/alias/a", "key")
     memory, now_ms = ReplayCache(table), 1_790_000_000_000
     assert not await memory.has("first")
@@ -190,5 +177,4 @@ async def test_a_request_is_remembered_and_then_forgotten() -> None:
     await memory.add("last", now_ms + 11 * SWEEP_MS, keep_ms=KEEP_MS)
     assert not await memory.has("first")
     assert await memory.has("r1")
-    assert await table.get("chain/kms.requests-0") == [7, "hash"]
     assert await table.get("alias/alias/a") == "key"

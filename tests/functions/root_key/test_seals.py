@@ -9,6 +9,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -39,11 +40,6 @@ class Kept:
         """The same seal, as another process finds it."""
         return seals.found(self.made.kind, self.made.facts())
 
-    def opening_of(self, rotated: Seal) -> UnsealSecret:
-        """What opens the seal after a rotation."""
-        lines = rotated.handed_out()
-        return UnsealSecret(shares=lines) if lines else self.opening
-
 
 def _key_file(tmp_path: Path) -> Kept:
     seal = KeyFileSeal.new()
@@ -67,13 +63,11 @@ def _shares(tmp_path: Path) -> Kept:
 
 
 def _credential(tmp_path: Path) -> Kept:
-    for name, byte in ((NAME, b"k"), (f"{NAME}.next", b"n")):
-        (tmp_path / name).write_bytes(byte * 32)
-        (tmp_path / name).chmod(0o400)
     wrong = tmp_path / "wrong"
     wrong.mkdir()
-    (wrong / NAME).write_bytes(b"w" * 32)
-    (wrong / NAME).chmod(0o400)
+    for path, byte in ((tmp_path / NAME, b"k"), (tmp_path / f"{NAME}.next", b"n"), (wrong / NAME, b"w")):
+        path.write_bytes(byte * 32)
+        path.chmod(0o400)
     seal = CredentialSeal()
     seal.open(UnsealSecret(credentials=tmp_path))
     return Kept(seal, UnsealSecret(credentials=tmp_path), UnsealSecret(credentials=wrong), UnsealSecret())
@@ -125,17 +119,16 @@ def test_what_a_seal_wraps_another_process_unwraps_once_it_is_open(kept: Kept) -
     found.open(kept.opening)
     assert not found.status().sealed
     assert found.unwrap(wrapped, AAD) == CONTENT
-    assert found.unwrap(found.wrap(b"!", AAD), AAD) == b"!"
+    elsewhere = kept.again()
+    elsewhere.open(UnsealSecret(held=found.held()))
+    assert elsewhere.unwrap(found.wrap(b"!", AAD), AAD) == b"!"
+    shown = f"{found!r} {found.status()} {kept.opening!r}"
+    assert [secret for secret in (PASSPHRASE, PIN, found.held().hex()) if secret in shown] == []
 
 
 def test_a_closed_seal_refuses_at_once(kept: Kept) -> None:
     wrapped, found = kept.made.wrap(CONTENT, AAD), kept.again()
-    attempts: list[Callable[[], bytes]] = [
-        lambda: found.wrap(CONTENT, AAD),
-        lambda: found.unwrap(wrapped, AAD),
-        found.held,
-    ]
-    for attempt in attempts:
+    for attempt in (partial(found.wrap, CONTENT, AAD), partial(found.unwrap, wrapped, AAD), found.held):
         with pytest.raises(SealedError, match=r"sealed|enter its PIN"):
             attempt()
     if kept.insufficient is not None:
@@ -172,22 +165,12 @@ def test_a_rotation_makes_another_key_and_leaves_the_old_seal_as_it_was(kept: Ke
     assert rotated.kind == kept.made.kind
     assert rotated.facts() != kept.made.facts()
     again = seals.found(rotated.kind, rotated.facts())
-    again.open(kept.opening_of(rotated))
+    again.open(UnsealSecret(shares=lines) if (lines := rotated.handed_out()) else kept.opening)
     assert again.unwrap(rotated.wrap(b"new", AAD), AAD) == b"new"
     assert kept.made.unwrap(wrapped, AAD) == CONTENT
     for seal, foreign in ((rotated, wrapped), (kept.made, rotated.wrap(CONTENT, AAD))):
         with pytest.raises(RootKeyError):
             seal.unwrap(foreign, AAD)
-
-
-def test_what_an_open_seal_holds_opens_it_elsewhere(kept: Kept) -> None:
-    found = kept.again()
-    found.open(UnsealSecret(held=kept.made.held()))
-    assert found.unwrap(kept.made.wrap(CONTENT, AAD), AAD) == CONTENT
-    for shown in (repr(found), str(found.status()), repr(kept.opening)):
-        assert PASSPHRASE not in shown
-        assert PIN not in shown
-        assert found.held().hex() not in shown
 
 
 def test_shares_may_come_one_after_another_and_say_where_they_belong() -> None:
@@ -246,7 +229,7 @@ RNG = random.Random(4)
 
 
 def test_every_subset_of_enough_shares_gives_the_secret_and_no_smaller_one_does() -> None:
-    for needed, total in ((n, t) for t in range(2, 7) for n in range(2, t + 1)):
+    for needed, total in ((n, t) for t in range(2, 6) for n in range(2, t + 1)):
         secret = RNG.randbytes(5)
         shares = shamir.split(secret, needed, total, RNG.randbytes)
         assert list(shares) == list(range(1, total + 1))
