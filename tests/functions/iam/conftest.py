@@ -17,9 +17,11 @@ from sixfold_functions.iam.directory import open_directory
 async def system(system: System) -> AsyncIterator[System]:
     """With an issuer; users, groups, roles and policies of a test are gone after it."""
     yield system
-    known = await (await system.process.resources.get(open_directory)).current()
+    directory = await system.process.resources.get(open_directory)
+    known = await directory.current()
     made: list[Any] = [*known.keys.values(), *known.profiles.values()]
     for entities in (known.users, known.groups, known.roles, known.managed):
         made += [each.event for each in entities.values()]
     gone = (replace(each, deleted=True) for each in made)
     await Publisher(system.bus, source="/tests", clock=system.clock).publish(*gone)
+    await directory.current()

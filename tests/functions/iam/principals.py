@@ -27,6 +27,12 @@ def trust(arn: str | Sequence[str], condition: Mapping[str, Any] | None = None, 
     return document({**statement, "Condition": condition} if condition else statement)
 
 
+def web_trust(provider: str, condition: Mapping[str, Any]) -> str:
+    """A trust policy that lets tokens of `provider` in."""
+    statement = {"Effect": "Allow", "Principal": {"Federated": provider}, "Action": "sts:AssumeRoleWithWebIdentity"}
+    return document({**statement, "Condition": condition})
+
+
 def client(system: System, service: str, found: Credentials | Mapping[str, Any], region: str = REGION) -> Any:
     """boto3 in the name of these credentials: ours, or as IAM and STS answer them."""
     if isinstance(found, Credentials):
@@ -73,9 +79,9 @@ async def user(system: System, name: str, *statements: Mapping[str, Any]) -> Map
     await call(iam.create_user, UserName=name)
     if statements:
         await call(iam.put_user_policy, UserName=name, PolicyName="own", PolicyDocument=document(*statements))
-    key: Mapping[str, Any] = (await call(iam.create_access_key, UserName=name))["AccessKey"]
-    system.secrets.append(key["SecretAccessKey"].encode())
-    return key
+    made: Mapping[str, Any] = (await call(iam.create_access_key, UserName=name))["AccessKey"]
+    system.secrets.append(made["SecretAccessKey"].encode())
+    return made
 
 
 async def role(system: System, name: str, trusted: str, *statements: Mapping[str, Any], **more: Any) -> str:
@@ -84,3 +90,9 @@ async def role(system: System, name: str, trusted: str, *statements: Mapping[str
     if statements:
         await call(iam.put_role_policy, RoleName=name, PolicyName="own", PolicyDocument=document(*statements))
     return str(made["Role"]["Arn"])
+
+
+async def key(system: System, *statements: Mapping[str, Any]) -> str:
+    """The id of a new key whose policy has AWS's default statement and these."""
+    policy = document({**ALLOW_ALL, "Action": "kms:*", "Principal": {"AWS": f"{ACCOUNT}:root"}}, *statements)
+    return str((await call((await operator(system, "kms")).create_key, Policy=policy))["KeyMetadata"]["KeyId"])

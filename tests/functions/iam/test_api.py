@@ -16,31 +16,15 @@ DECRYPT = {"Effect": "Allow", "Action": "kms:*", "Resource": "*"}
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
-async def test_a_users_access_key_signs_calls_of_every_service(system: System) -> None:
-    key = await principals.user(system, "alice", DECRYPT)
-    assert key["AccessKeyId"].startswith("AKIA")
-    found = await call(principals.client(system, "sts", key).get_caller_identity)
-    assert found["Arn"] == f"{principals.ACCOUNT}:user/alice"
-    assert found["UserId"].startswith("AIDA")
-    kms = principals.client(system, "kms", key)
-    made = (await call(kms.create_key))["KeyMetadata"]["KeyId"]
-    blob = (await call(kms.encrypt, KeyId=made, Plaintext=b"hello"))["CiphertextBlob"]
-    assert (await call(kms.decrypt, CiphertextBlob=blob))["Plaintext"] == b"hello"
-    record = await system.audited("CreateUser")
-    assert record["eventSource"] == "iam.amazonaws.com"
-    assert record["requestParameters"]["userName"] == "alice"
-    assert not record["readOnly"]
-    identity = (await system.audited("Encrypt"))["userIdentity"]
-    assert (identity["type"], identity["accessKeyId"]) == ("IAMUser", key["AccessKeyId"])
-
-
 async def test_a_secret_is_in_no_topic_and_is_told_once(system: System) -> None:
     key = await principals.user(system, "alice", DECRYPT)
     iam = await principals.operator(system)
     await call(principals.client(system, "sts", key).get_caller_identity)
     listed = await call(iam.list_access_keys, UserName="alice")
     assert "SecretAccessKey" not in json.dumps(listed, default=str)
-    await system.audited("CreateAccessKey")
+    record = await system.audited("CreateAccessKey")
+    assert (record["eventSource"], record["readOnly"]) == ("iam.amazonaws.com", False)
+    assert record["requestParameters"]["userName"] == "alice"
     await system.audited("GetCallerIdentity")
     for topic in ("iam.directory", "iam.calls", "kms.audit", "kms.requests"):
         for record in await system.records(topic):
@@ -68,11 +52,8 @@ async def test_a_key_that_is_wrong_inactive_or_gone_signs_nothing(system: System
 
 
 async def test_a_user_may_what_its_policies_allow_and_nothing_else(system: System) -> None:
-    own = {
-        "Effect": "Allow",
-        "Action": ["iam:*AccessKey*", "iam:GetUser"],
-        "Resource": f"{principals.ACCOUNT}:user/alice",
-    }
+    actions = ["iam:*AccessKey*", "iam:GetUser"]
+    own = {"Effect": "Allow", "Action": actions, "Resource": f"{principals.ACCOUNT}:user/alice"}
     key = await principals.user(system, "alice", own)
     iam = principals.client(system, "iam", key)
     assert (await call(iam.get_user))["User"]["UserName"] == "alice"
@@ -82,6 +63,8 @@ async def test_a_user_may_what_its_policies_allow_and_nothing_else(system: Syste
     assert await refused(iam.create_access_key, UserName="bob") == ("AccessDenied", 403)
     assert (await refused(principals.client(system, "kms", key).list_keys))[0] == "AccessDeniedException"
     await system.audited("CreateUser", "AccessDenied")
+    identity = (await system.audited("ListKeys", "AccessDeniedException"))["userIdentity"]
+    assert (identity["type"], identity["accessKeyId"]) == ("IAMUser", key["AccessKeyId"])
     await call((await principals.operator(system)).delete_user_policy, UserName="alice", PolicyName="own")
     system.clock.ahead_s += 1
     assert await refused(iam.get_user) == ("AccessDenied", 403)
@@ -100,8 +83,6 @@ async def test_a_user_has_quotas_and_is_deleted_after_all_that_it_has(system: Sy
     long = principals.document({**DECRYPT, "Resource": ["arn:aws:kms:local:000000000000:key/" + "x" * 90] * 20})
     assert await refused(iam.put_user_policy, **policy, PolicyDocument=long) == ("LimitExceeded", 409)
     await call(iam.put_user_policy, **policy, PolicyDocument=principals.document(DECRYPT))
-    assert (await call(iam.get_user_policy, **policy))["PolicyDocument"]["Statement"] == [DECRYPT]
-    assert (await call(iam.list_user_policies, **alice))["PolicyNames"] == ["p"]
     assert await refused(iam.delete_user, **alice) == ("DeleteConflict", 409)
     for key in keys:
         await call(iam.delete_access_key, **alice, AccessKeyId=key)
@@ -113,6 +94,7 @@ async def test_a_user_has_quotas_and_is_deleted_after_all_that_it_has(system: Sy
 
 
 async def test_a_denial_that_would_deny_nothing_is_stored_nowhere(system: System) -> None:
+    """Nor is a managed policy without a version."""
     iam, kms = await principals.operator(system), await principals.operator(system, "kms")
     sts = principals.client(system, "sts", await principals.user(system, "alice", principals.ALLOW_ALL))
     role = await principals.role(system, "r", principals.trust(f"{principals.ACCOUNT}:user/alice"))
@@ -120,30 +102,20 @@ async def test_a_denial_that_would_deny_nothing_is_stored_nowhere(system: System
     good = principals.document({"Effect": "Deny", "Action": "iam:ListUsers", "Resource": "arn:aws:iam::*:user/*"})
     managed = (await call(iam.create_policy, PolicyName="good", PolicyDocument=good))["Policy"]["Arn"]
     key = (await call(kms.create_key))["KeyMetadata"]["KeyId"]
-    for action, resource in (("ListUsers", "*"), ("iam:ListUsers", "user/x"), ("iam:ListUsers", "arn:aws:iam:user/*")):
-        statement = {"Effect": "Deny", "Action": action, "Resource": resource}
-        text = principals.document(statement)
-        for store, ask in (
-            (iam.put_user_policy, {"UserName": "alice", "PolicyName": "p", "PolicyDocument": text}),
-            (iam.put_group_policy, {"GroupName": "g", "PolicyName": "p", "PolicyDocument": text}),
-            (iam.put_role_policy, {"RoleName": "r", "PolicyName": "p", "PolicyDocument": text}),
-            (iam.create_policy, {"PolicyName": "p", "PolicyDocument": text}),
-            (iam.create_policy_version, {"PolicyArn": managed, "PolicyDocument": text}),
-            (sts.assume_role, {"RoleArn": role, "RoleSessionName": "session", "Policy": text}),
-        ):
-            assert await refused(store, **ask) == ("MalformedPolicyDocument", 400)
-        of_key = principals.document({**statement, "Principal": "*"}, {**principals.ALLOW_ALL, "Principal": "*"})
-        assert await refused(kms.put_key_policy, KeyId=key, Policy=of_key) == ("MalformedPolicyDocumentException", 400)
-
-
-async def test_only_inline_policies_may_be_of_the_older_version(system: System) -> None:
-    """As in IAM; a document without a version is of the older one."""
-    iam, old = await principals.operator(system), json.dumps({"Statement": DECRYPT})
-    await principals.user(system, "alice")
-    made = await call(iam.create_policy, PolicyName="new", PolicyDocument=principals.document(DECRYPT))
-    await call(iam.put_user_policy, UserName="alice", PolicyName="p", PolicyDocument=old)
-    ask = {"PolicyArn": made["Policy"]["Arn"], "PolicyDocument": old}
-    assert await refused(iam.create_policy_version, **ask) == ("MalformedPolicyDocument", 400)
+    statement = {"Effect": "Deny", "Action": "iam:ListUsers", "Resource": "user/x"}
+    text = principals.document(statement)
+    for store, ask in (
+        (iam.put_user_policy, {"UserName": "alice", "PolicyName": "p", "PolicyDocument": text}),
+        (iam.put_group_policy, {"GroupName": "g", "PolicyName": "p", "PolicyDocument": text}),
+        (iam.put_role_policy, {"RoleName": "r", "PolicyName": "p", "PolicyDocument": text}),
+        (iam.create_policy, {"PolicyName": "p", "PolicyDocument": text}),
+        (iam.create_policy_version, {"PolicyArn": managed, "PolicyDocument": text}),
+        (iam.create_policy_version, {"PolicyArn": managed, "PolicyDocument": json.dumps({"Statement": DECRYPT})}),
+        (sts.assume_role, {"RoleArn": role, "RoleSessionName": "session", "Policy": text}),
+    ):
+        assert await refused(store, **ask) == ("MalformedPolicyDocument", 400)
+    of_key = principals.document({**statement, "Principal": "*"}, {**principals.ALLOW_ALL, "Principal": "*"})
+    assert await refused(kms.put_key_policy, KeyId=key, Policy=of_key) == ("MalformedPolicyDocumentException", 400)
 
 
 async def test_lists_come_in_pages(system: System) -> None:
@@ -166,9 +138,8 @@ async def test_policies_and_grants_mean_who_had_the_name_when_they_were_stored(s
     first = await principals.user(system, "alice")
     unique_id = (await call(iam.get_user, UserName="alice"))["User"]["UserId"]
     role = await principals.role(system, "r", principals.trust(arn))
-    policy = principals.document({**principals.ALLOW_ALL, "Principal": {"AWS": [f"{principals.ACCOUNT}:root", arn]}})
-    named = (await call(kms.create_key, Policy=policy))["KeyMetadata"]["KeyId"]
-    granted = (await call(kms.create_key))["KeyMetadata"]["KeyId"]
+    named = await principals.key(system, {**principals.ALLOW_ALL, "Principal": {"AWS": arn}})
+    granted = await principals.key(system)
     await call(kms.create_grant, KeyId=granted, GranteePrincipal=arn, Operations=["DescribeKey"])
 
     async def opened(key: Mapping[str, Any]) -> list[bool]:

@@ -1,4 +1,4 @@
-"""AssumeRole and GetSessionToken with boto3: trust, external ids, tags, chains, session policies."""
+"""AssumeRole and GetSessionToken with boto3: trust, external ids, tags, chains, and how a call came."""
 
 from __future__ import annotations
 
@@ -6,9 +6,12 @@ from collections.abc import Mapping
 from typing import Any
 
 import pytest
+from botocore.awsrequest import AWSPreparedRequest
 from tests.functions.iam import principals
 from tests.functions.iam.principals import ALLOW_ALL, call, refused
-from tests.functions.kms.local_system import System
+from tests.functions.kms.local_system import ISSUER, System
+
+from sixfold_functions.iam import development_issuer
 
 DENIED = ("AccessDenied", 403)
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -20,18 +23,8 @@ async def assume(sts: Any, arn: str, **more: Any) -> Mapping[str, Any]:
     return dict(found["Credentials"])
 
 
-async def test_who_assumes_a_role_is_in_the_trail(system: System) -> None:
-    bob = principals.client(system, "sts", await principals.user(system, "bob", ASSUME))
-    await assume(bob, await principals.role(system, "account", principals.trust("000000000000")))
-    nobody = {"RoleArn": f"{principals.ACCOUNT}:role/nobody", "RoleSessionName": "batch"}
-    assert await refused(bob.assume_role, **nobody) == DENIED
-    for code in ("", "AccessDenied"):
-        record = await system.audited("AssumeRole", code)
-        assert record["userIdentity"]["principalId"] == f"{principals.ACCOUNT}:user/bob"
-
-
 async def test_an_external_id_is_asked_for_where_the_trust_policy_says_so(system: System) -> None:
-    """Against the confused deputy."""
+    """Against the confused deputy. Who asked is in the trail."""
     key = await principals.user(system, "alice")
     condition = {"StringEquals": {"sts:ExternalId": "7f3a"}}
     arn = await principals.role(system, "r", principals.trust(f"{principals.ACCOUNT}:user/alice", condition))
@@ -39,31 +32,24 @@ async def test_an_external_id_is_asked_for_where_the_trust_policy_says_so(system
     assert await assume(sts, arn, ExternalId="7f3a")
     for wrong in ({"ExternalId": "other"}, {}):
         assert await refused(sts.assume_role, RoleArn=arn, RoleSessionName="session", **wrong) == DENIED
+    for code in ("", "AccessDenied"):
+        record = await system.audited("AssumeRole", code)
+        assert record["userIdentity"]["principalId"] == f"{principals.ACCOUNT}:user/alice"
 
 
-async def test_transitive_tags_alone_travel_along_a_chain(system: System) -> None:
+async def test_a_session_along_a_chain_has_only_the_transitive_tags_and_an_hour_at_most(system: System) -> None:
     alice = principals.client(system, "sts", await principals.user(system, "alice"))
     actions = "sts:AssumeRole", "sts:TagSession"
-    first = await principals.role(
-        system, "first", principals.trust(f"{principals.ACCOUNT}:user/alice", None, *actions), ASSUME
-    )
+    trusted = principals.trust(f"{principals.ACCOUNT}:user/alice", None, *actions)
+    first = await principals.role(system, "first", trusted, ASSUME)
     wanted = {"StringEquals": {"aws:PrincipalTag/team": "risk"}, "Null": {"aws:PrincipalTag/job": "true"}}
-    second = await principals.role(
-        system, "second", principals.trust(first, None, *actions), {**ALLOW_ALL, "Condition": wanted}
-    )
+    trusted, tagged = principals.trust(first, None, *actions), {**ALLOW_ALL, "Condition": wanted}
+    second = await principals.role(system, "second", trusted, tagged, MaxSessionDuration=7200)
     tags = [{"Key": "team", "Value": "risk"}, {"Key": "job", "Value": "j1"}]
     opened = principals.client(system, "sts", await assume(alice, first, Tags=tags, TransitiveTagKeys=["team"]))
-    assert await call(principals.client(system, "kms", await assume(opened, second)).list_keys)
-
-
-async def test_a_session_along_a_chain_lasts_an_hour_at_most(system: System) -> None:
-    alice = principals.client(system, "sts", await principals.user(system, "alice"))
-    first = await principals.role(system, "first", principals.trust(f"{principals.ACCOUNT}:user/alice"), ASSUME)
-    second = await principals.role(system, "second", principals.trust(first), MaxSessionDuration=7200)
-    chained = principals.client(system, "sts", await assume(alice, first))
-    ask = {"RoleArn": second, "RoleSessionName": "session"}
-    assert await call(chained.assume_role, **ask, DurationSeconds=3600)
-    assert await refused(chained.assume_role, **ask, DurationSeconds=3601) == ("ValidationError", 400)
+    assert await call(principals.client(system, "kms", await assume(opened, second, DurationSeconds=3600)).list_keys)
+    longer = {"RoleArn": second, "RoleSessionName": "session", "DurationSeconds": 3601}
+    assert await refused(opened.assume_role, **longer) == ("ValidationError", 400)
 
 
 async def test_a_users_session_token_is_the_user_but_makes_no_users(system: System) -> None:
@@ -96,13 +82,69 @@ async def test_a_roles_own_tags_count_in_key_policies(system: System) -> None:
     trusted = principals.trust(f"{principals.ACCOUNT}:user/alice")
     arn = await principals.role(system, "r", trusted, Tags=[{"Key": "team", "Value": "risk"}])
     condition = {"StringEquals": {"aws:PrincipalTag/team": "risk"}}
-    policy = principals.document(
-        {**ALLOW_ALL, "Principal": {"AWS": f"{principals.ACCOUNT}:root"}},
-        {**ALLOW_ALL, "Principal": {"AWS": arn}, "Condition": condition},
-    )
-    made = (await call((await principals.operator(system, "kms")).create_key, Policy=policy))["KeyMetadata"]["KeyId"]
+    made = await principals.key(system, {**ALLOW_ALL, "Principal": {"AWS": arn}, "Condition": condition})
     kms = principals.client(system, "kms", await assume(alice, arn))
     assert await call(kms.disable_key, KeyId=made)
     await call((await principals.operator(system)).untag_role, RoleName="r", TagKeys=["team"])
     system.clock.ahead_s += 1
     assert (await refused(kms.enable_key, KeyId=made))[0] == "AccessDeniedException"
+
+
+TLS_ONLY = {"Bool": {"aws:SecureTransport": "true"}}
+HERE_ONLY = {"StringEquals": {"aws:RequestedRegion": principals.REGION}}
+
+
+def proxied(client: Any, scheme: str = "https") -> Any:
+    """A client whose calls come through a proxy, which says how they came there."""
+
+    def say(request: AWSPreparedRequest, **_: Any) -> None:
+        request.headers["X-Forwarded-Proto"] = scheme
+
+    client.meta.events.register("before-send", say)
+    return client
+
+
+async def test_a_key_that_is_for_tls_only_is_used_by_tls_only(system: System) -> None:
+    key = await principals.user(system, "alice", ALLOW_ALL)
+    plain = {"Bool": {"aws:SecureTransport": "false"}}
+    deny = {"Effect": "Deny", "Principal": "*", "Action": "kms:*Key", "Resource": "*", "Condition": plain}
+    made = {"KeyId": await principals.key(system, deny)}
+    session = (await call(principals.client(system, "sts", key).get_session_token))["Credentials"]
+    for found in (key, session):
+        by_tls, by_http = proxied(principals.client(system, "kms", found)), principals.client(system, "kms", found)
+        for _ in range(2):
+            assert await call(by_tls.generate_data_key, **made, KeySpec="AES_256")
+            assert (await refused(by_http.generate_data_key, **made, KeySpec="AES_256"))[0] == "AccessDeniedException"
+            assert (await refused(proxied(by_http, "http").describe_key, **made))[0] == "AccessDeniedException"
+            assert await call(by_tls.enable_key, **made)
+            assert (await refused(principals.client(system, "kms", found).enable_key, **made))[
+                0
+            ] == "AccessDeniedException"
+    assert (await refused((await principals.operator(system, "kms")).describe_key, **made))[
+        0
+    ] == "AccessDeniedException"
+
+
+async def test_a_role_is_for_one_region_and_assumed_by_tls(system: System) -> None:
+    alice = principals.client(system, "sts", await principals.user(system, "alice"))
+    trusted = principals.trust(f"{principals.ACCOUNT}:user/alice", TLS_ONLY)
+    arn = await principals.role(system, "r", trusted, {**ALLOW_ALL, "Condition": HERE_ONLY})
+    wanted = {"RoleArn": arn, "RoleSessionName": "session"}
+    assert (await refused(alice.assume_role, **wanted))[0] == "AccessDenied"
+    found: Mapping[str, Any] = (await call(proxied(alice).assume_role, **wanted))["Credentials"]
+    here, there = principals.client(system, "kms", found), principals.client(system, "kms", found, "us-east-1")
+    for _ in range(2):
+        assert await call(here.list_keys)
+        assert (await refused(there.list_keys))[0] == "AccessDeniedException"
+    assert await call(here.create_key)
+    assert (await refused(there.create_key))[0] == "AccessDeniedException"
+
+
+async def test_a_web_identity_may_have_to_come_by_tls(system: System) -> None:
+    issuer = development_issuer.url_of(ISSUER)
+    claims = {f"{issuer.removeprefix('https://')}:sub": "alice@example.com", "aws:RequestedRegion": "local"}
+    arn = await principals.role(system, "r", principals.web_trust(issuer, {"StringEquals": claims, **TLS_ONLY}))
+    sts = principals.anybody(system)
+    wanted = {"RoleArn": arn, "RoleSessionName": "session", "WebIdentityToken": system.token()}
+    assert (await refused(sts.assume_role_with_web_identity, **wanted))[0] == "AccessDenied"
+    assert await call(proxied(sts).assume_role_with_web_identity, **wanted)

@@ -21,7 +21,7 @@ from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
 from sixfold.testing import ManualClock
 from sixfold_events.types.iam import IamCallRecorded
-from sixfold_functions.iam import admin, api_call, development_issuer
+from sixfold_functions.iam import api_call
 from sixfold_functions.iam.capability import capability as identity_capability
 from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts.service import Sts
@@ -113,15 +113,6 @@ async def test_an_operators_session_that_a_sealed_root_key_refuses_is_recorded(t
     assert not found.access_key_id
 
 
-async def test_what_an_operator_changes_is_recorded_as_a_call_of_the_service_that_has_it_at_aws(tmp_path: Path) -> None:
-    issuer = development_issuer.url_of("local")
-    async with process_on(tmp_path) as process:
-        jwks = development_issuer.create(tmp_path, "local")
-        await admin.register_issuer(process, issuer, audiences=["sixfold"], jwks=jwks)
-        found = [(each.service, each.action, each.principal) for each in await calls(process)]
-    assert found == [("iam", "CreateOpenIDConnectProvider", "operator")]
-
-
 async def test_a_call_that_ends_in_a_fault_is_recorded(tmp_path: Path) -> None:
     def broken(_: int) -> bytes:
         raise OSError("no entropy")
@@ -155,9 +146,12 @@ def anonymous(number: int, principal: str = "") -> IamCallRecorded:
 
 
 async def test_a_flood_of_anonymous_calls_is_counted_not_copied() -> None:
-    clock, written = ManualClock(), list[IamCallRecorded]()
+    """A count that cannot be written is part of the next one."""
+    clock, written, down = ManualClock(), list[IamCallRecorded](), False
 
     async def publish(call: IamCallRecorded) -> None:
+        if down:
+            raise IamApiError("ServiceUnavailable", "the log is down")
         written.append(call)
 
     log = api_call.RejectedCallLog(publish, clock)
@@ -171,27 +165,12 @@ async def test_a_flood_of_anonymous_calls_is_counted_not_copied() -> None:
     assert written[-1].error_message.startswith(f"{1000 - api_call.WINDOW_RECORDS_MAX} more")
     for number in range(api_call.WINDOW_RECORDS_MAX + 1):
         await log.record(anonymous(number))
+    down = True
+    await settle(clock, api_call.WINDOW_S)
+    down = False
     await log.close()
     assert written[-1].error_message.startswith("1 more")
     assert len(written) == 2 * (api_call.WINDOW_RECORDS_MAX + 1)
-
-
-async def test_a_sum_that_cannot_be_written_is_part_of_the_next() -> None:
-    clock, written, down = ManualClock(), list[IamCallRecorded](), [False]
-
-    async def publish(call: IamCallRecorded) -> None:
-        if down[0]:
-            raise IamApiError("ServiceUnavailable", "the log is down")
-        written.append(call)
-
-    log = api_call.RejectedCallLog(publish, clock)
-    for number in range(api_call.WINDOW_RECORDS_MAX + 5):
-        await log.record(anonymous(number))
-    down[0] = True
-    await settle(clock, api_call.WINDOW_S)
-    down[0] = False
-    await log.close()
-    assert written[-1].error_message.startswith("5 more")
 
 
 async def settle(clock: ManualClock, seconds: float) -> None:

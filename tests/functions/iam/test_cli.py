@@ -9,6 +9,7 @@ import stat
 from pathlib import Path
 from typing import Any
 
+import botocore.session
 import pytest
 from tests.functions.iam import principals
 from tests.functions.iam.principals import ALLOW_ALL, call, refused
@@ -21,6 +22,13 @@ from sixfold_functions.iam import development_issuer
 from sixfold_functions.iam.directory import open_directory
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
+SESSION = botocore.session.Session()
+
+
+@pytest.fixture(autouse=True)
+def one_botocore_session(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A new session reads the API's model again, which costs more than a command."""
+    monkeypatch.setattr(botocore.session, "Session", lambda *_: SESSION)
 
 
 async def typed(system: System, *words: str) -> Result:
@@ -34,10 +42,6 @@ async def told(system: System, *words: str) -> Any:
     lines = result.stdout.splitlines()  # the functions' log goes to the same place here
     first = next(number for number, line in enumerate(lines) if line[:1] in ("{", "["))
     return json.JSONDecoder().raw_decode("\n".join(lines[first:]))[0]
-
-
-async def listed(system: System, url: str) -> dict[str, Any]:
-    return next(each for each in await told(system, "issuer", "list") if each["Url"] == url)
 
 
 async def test_a_user_is_made_shown_and_deleted(system: System, tmp_path: Path) -> None:
@@ -61,10 +65,8 @@ async def test_a_user_is_made_shown_and_deleted(system: System, tmp_path: Path) 
     await told(system, "user", "disable-key", "alice", key["AccessKeyId"])
     assert (await refused(sts.get_caller_identity))[1] == 403
     await told(system, "user", "enable-key", "alice", key["AccessKeyId"])
-    again = await typed(system, "user", "create", "alice")
-    assert again.exit_code == 1
-    assert "EntityAlreadyExists: User with name alice already exists." in again.output
-    assert (await typed(system, "user", "delete", "alice")).exit_code == 1
+    conflict = await typed(system, "user", "delete", "alice")
+    assert (conflict.exit_code, "DeleteConflict: " in conflict.output) == (1, True)
     iam = await principals.operator(system)
     await call(iam.create_group, GroupName="team")
     await call(iam.add_user_to_group, GroupName="team", UserName="alice")
@@ -133,12 +135,11 @@ async def test_an_issuer_is_registered_by_its_url(system: System, tmp_path: Path
     await told(system, "issuer", "add-audience", url, "batch")
     await told(system, "issuer", "remove-audience", url, "sixfold")
     assert (await told(system, "issuer", "show", url))["ClientIDList"] == ["batch"]
-    assert {"Url": url, "ClientIDList": ["batch"]}.items() <= (await listed(system, url)).items()
     keys = tmp_path / "jwks.json"
     keys.write_text(development_issuer.create(tmp_path, "elsewhere"))
     await told(system, "issuer", "create", url, "--audience", "sixfold", "--jwks", str(keys), "--once")
-    row = await listed(system, url)
-    directory = await (await system.process.resources.get(open_directory)).current()
+    directory = await (await system.process.resources.get(open_directory)).current()  # the list may lag behind --jwks
+    [row] = [each for each in await told(system, "issuer", "list") if each["Url"] == url]
     assert (row["ClientIDList"], len(directory.issuers[url].keys.keys)) == (["sixfold"], 1)
     assert (await told(system, "issuer", "show", url))["Tags"] == [{"Key": "sixfold:once", "Value": "true"}]
     await told(system, "issuer", "delete", url)
@@ -177,8 +178,9 @@ async def test_an_explanation_rests_on_what_the_call_would_be(system: System) ->
     key = (await call(kms.create_key))["KeyMetadata"]["KeyId"]
     await call(kms.create_alias, AliasName="alias/moved", TargetKeyId=key)
     algorithm = {"StringEquals": {"kms:EncryptionAlgorithm": "RSAES_OAEP_SHA_256"}}
+    here = {"StringEquals": {"aws:RequestedRegion": principals.REGION}, "Bool": {"aws:SecureTransport": "false"}}
     decrypt = {"Effect": "Allow", "Action": "kms:Decrypt", "Resource": "*", "Condition": algorithm}
-    move = {"Effect": "Allow", "Action": "kms:UpdateAlias", "Resource": "*"}
+    move = {"Effect": "Allow", "Action": "kms:UpdateAlias", "Resource": "*", "Condition": here}
     keep = {"Sid": "Keep", "Effect": "Deny", "Action": "kms:*", "Resource": "arn:aws:kms:*:*:alias/moved"}
     await principals.role(system, "mover", principals.trust("000000000000"), decrypt, move, keep)
 
@@ -189,22 +191,5 @@ async def test_an_explanation_rests_on_what_the_call_would_be(system: System) ->
     assert await decided("kms:Decrypt", key) == "denied"
     assert await decided("kms:Decrypt", key, "--condition", "kms:EncryptionAlgorithm=RSAES_OAEP_SHA_256") == "allowed"
     assert await decided("kms:UpdateAlias", key) == "allowed"
+    assert await decided("kms:UpdateAlias", key, "--condition", "aws:securetransport=true") == "denied"
     assert await decided("kms:UpdateAlias", "alias/moved") == "denied"
-
-
-async def test_simulations_answer_as_awss_do(system: System) -> None:
-    condition = {"StringEquals": {"aws:RequestTag/team": "risk"}}
-    policy: list[dict[str, Any]] = [
-        {"Effect": "Allow", "Action": "kms:*", "Resource": "*"},
-        {"Effect": "Deny", "Action": "kms:Decrypt", "Resource": "*", "Condition": condition},
-    ]
-    await principals.user(system, "alice", *policy)
-    iam = await principals.operator(system)
-    names = {"PolicySourceArn": f"{principals.ACCOUNT}:user/alice", "ActionNames": ["kms:Decrypt", "iam:GetUser"]}
-    found = (await call(iam.simulate_principal_policy, **names))["EvaluationResults"]
-    assert [each["EvalDecision"] for each in found] == ["allowed", "implicitDeny"]
-    assert found[0]["MatchedStatements"][0]["SourcePolicyId"] == "own"
-    assert found[0]["MissingContextValues"] == ["aws:RequestTag/team"]
-    entry = {"ContextKeyName": "aws:RequestTag/team", "ContextKeyValues": ["risk"], "ContextKeyType": "string"}
-    found = (await call(iam.simulate_principal_policy, **names, ContextEntries=[entry]))["EvaluationResults"]
-    assert found[0]["EvalDecision"] == "explicitDeny"

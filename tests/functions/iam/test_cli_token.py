@@ -8,14 +8,7 @@ import stat
 from pathlib import Path
 from typing import Any
 
-import pytest
-from typer.testing import CliRunner, Result
-
-from sixfold.cli.main import app
-
-
-def sixfold(data_dir: Path, *arguments: str) -> Result:
-    return CliRunner().invoke(app, ["--data-dir", str(data_dir), *arguments])
+from tests.runtime.cli.commands import Sixfold
 
 
 def claims(token: str) -> Any:
@@ -24,31 +17,15 @@ def claims(token: str) -> Any:
     return json.loads(base64.urlsafe_b64decode(body + "=" * (-len(body) % 4)))
 
 
-@pytest.fixture
-def issuer(tmp_path: Path) -> Path:
-    """A data folder with a development issuer."""
-    assert sixfold(tmp_path / "data", "issuer", "create-local").exit_code == 0
-    return tmp_path / "data"
-
-
-def test_a_token_is_printed_for_people_and_for_machines(issuer: Path) -> None:
-    words = ("identity", "token", "--sub", "alice@example.com", "--claim", "team=risk", "--claim", "level=3")
-    assert claims(sixfold(issuer, *words).stdout)["team"] == "risk"
-    told = json.loads(sixfold(issuer, *words, "--json").stdout)
-    assert (claims(told["token"])["sub"], claims(told["token"])["level"]) == ("alice@example.com", 3)
-    assert (told["subject"], told["issuer"], told["lifetime_s"]) == ("alice@example.com", "local", 900)
-
-
-def test_a_token_that_goes_to_a_file_is_not_printed(issuer: Path, tmp_path: Path) -> None:
-    path = tmp_path / "token.jwt"
-    told = sixfold(issuer, "identity", "token", "--sub", "alice@example.com", "--out", str(path), "--json")
-    assert json.loads(told.stdout)["file"] == str(path)
-    assert "token" not in json.loads(told.stdout)
-    assert stat.S_IMODE(path.stat().st_mode) == 0o600
-    assert claims(path.read_text())["sub"] == "alice@example.com"
-    assert sixfold(issuer, "identity", "token", "--sub", "a", "--out", str(path)).stdout == ""
-
-
-def test_a_claim_that_is_nested_without_a_bottom_is_text(issuer: Path) -> None:
-    deep = "[" * 20_000
-    assert claims(sixfold(issuer, "identity", "token", "--sub", "a", "--claim", f"deep={deep}").stdout)["deep"] == deep
+def test_a_token_is_printed_or_goes_to_a_private_file(tmp_path: Path) -> None:
+    """A claim is JSON, or else text."""
+    sixfold, path, deep = Sixfold(tmp_path / "data"), tmp_path / "token.jwt", "[" * 20_000
+    sixfold.good("issuer", "create-local")
+    words = ("identity", "token", "--sub", "alice", "--claim", "level=3", "--claim", f"deep={deep}")
+    assert {"sub": "alice", "level": 3, "deep": deep}.items() <= claims(sixfold.good(*words)).items()
+    told = sixfold.json(*words)
+    assert (claims(told["token"])["sub"], told["issuer"], told["lifetime_s"]) == ("alice", "local", 900)
+    told = sixfold.json(*words, "--out", str(path))
+    assert (told["file"], "token" in told, stat.S_IMODE(path.stat().st_mode)) == (str(path), False, 0o600)
+    assert claims(path.read_text())["sub"] == "alice"
+    assert sixfold.good(*words, "--out", str(path)) == ""

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.functions.iam import jwks_sites, principals
+from tests.functions.iam import principals
 from tests.functions.iam.principals import ALLOW_ALL, call, refused
 from tests.functions.iam.tokens import TestIssuer
 from tests.functions.kms.local_system import running_system
@@ -21,6 +23,40 @@ from sixfold_functions.iam import authorization
 from sixfold_functions.iam.directory import Directory, InvalidEntryError, policy_arn, role_arn
 from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts import jwks_fetcher, oidc, sessions
+
+DISCOVERY, KEYS = "/.well-known/openid-configuration", "/keys"
+
+
+@dataclass
+class Site:
+    """An issuer's web site: (status, headers, body) for each path, and the paths that were asked for."""
+
+    url: str = ""
+    answers: dict[str, tuple[int, dict[str, str], bytes]] = field(default_factory=dict)
+    asked: list[str] = field(default_factory=list)
+
+    def publish(self, keys: list[dict[str, Any]], *, jwks_uri: str = "", issuer: str = "", max_age: int = 0) -> None:
+        document = {"issuer": issuer or self.url, "jwks_uri": jwks_uri or f"{self.url}{KEYS}"}
+        headers = {"Cache-Control": f"public, max-age={max_age}"} if max_age else {}
+        self.answers[DISCOVERY] = (200, {}, json.dumps(document).encode())
+        self.answers[KEYS] = (200, headers, json.dumps({"keys": keys}).encode())
+
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.suppress(ConnectionError):
+            head = await reader.readuntil(b"\r\n\r\n")
+            path = head.split(b" ")[1].decode()
+            self.asked.append(path)
+            status, headers, body = self.answers.get(path, (404, {}, b""))
+            lines = {**headers, "Content-Length": str(len(body)), "Connection": "close"}
+            text = "".join(f"{name}: {value}\r\n" for name, value in lines.items())
+            writer.write(f"HTTP/1.1 {status} -\r\n{text}\r\n".encode() + body)
+            await writer.drain()
+        writer.close()
+
+
+def issuer_at(found: Site, key_id: str = "k1") -> TestIssuer:
+    """An issuer of that address with a key of its own."""
+    return TestIssuer("ES256", url=found.url, key_id=key_id)
 
 
 def role(condition: dict[str, dict[str, str]]) -> RoleDefined:
@@ -94,8 +130,10 @@ def test_past_a_users_boundary_a_key_may_let_in_the_user_alone(kind: str, final:
 
 
 @pytest.fixture
-async def site() -> AsyncIterator[jwks_sites.Site]:
-    async with jwks_sites.site() as found:
+async def site() -> AsyncIterator[Site]:
+    found = Site()
+    async with await asyncio.start_server(found.serve, "127.0.0.1", 0) as server:
+        found.url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
         yield found
 
 
@@ -107,21 +145,14 @@ async def keys(fetcher: jwks_fetcher.JwksClient, issuer: TestIssuer, key_id: str
     return [key.key_id for key in found[issuer.url].keys.keys]
 
 
-async def test_a_provider_without_pinned_keys_opens_roles(site: jwks_sites.Site, tmp_path: Path) -> None:
-    issuer = jwks_sites.issuer_at(site)
+async def test_a_provider_without_pinned_keys_opens_roles(site: Site, tmp_path: Path) -> None:
+    issuer = issuer_at(site)
     site.publish([issuer.jwk()])
     async with running_system(buses.Place("embedded:", tmp_path)) as system:
         iam, sts = await principals.operator(system), principals.client(system, "sts", await system.operator())
         made = await call(iam.create_open_id_connect_provider, Url=site.url, ClientIDList=["sixfold"])
         arn = made["OpenIDConnectProviderArn"]
-        trust = principals.document(
-            {
-                "Effect": "Allow",
-                "Principal": {"Federated": arn},
-                "Action": "sts:AssumeRoleWithWebIdentity",
-                "Condition": {"StringEquals": {f"{site.url}:sub": "alice"}},
-            }
-        )
+        trust = principals.web_trust(arn, {"StringEquals": {f"{site.url}:sub": "alice"}})
         role = await principals.role(system, "r", trust)
         now_s = int(system.clock.now())
 
@@ -130,7 +161,7 @@ async def test_a_provider_without_pinned_keys_opens_roles(site: jwks_sites.Site,
             return {"RoleArn": role, "RoleSessionName": "batch", "WebIdentityToken": text}
 
         assert (await call(sts.assume_role_with_web_identity, **asked(issuer)))["Provider"] == site.url
-        newer = jwks_sites.issuer_at(site, "k2")
+        newer = issuer_at(site, "k2")
         site.publish([newer.jwk()])
         system.clock.ahead_s += jwks_fetcher.AGAIN_S
         assert (await call(sts.assume_role_with_web_identity, **asked(newer)))["Provider"] == site.url
@@ -140,27 +171,25 @@ async def test_a_provider_without_pinned_keys_opens_roles(site: jwks_sites.Site,
         assert await refused(sts.assume_role_with_web_identity, **asked(newer)) == ("InvalidIdentityToken", 400)
 
 
-async def test_unknown_key_ids_cause_one_fetch_a_minute(site: jwks_sites.Site) -> None:
-    clock, issuer = ManualClock(), jwks_sites.issuer_at(site)
+async def test_unknown_key_ids_cause_one_fetch_a_minute(site: Site) -> None:
+    clock, issuer = ManualClock(), issuer_at(site)
     site.publish([issuer.jwk()], max_age=100_000)
     fetcher = jwks_fetcher.JwksClient(clock)
     await asyncio.gather(*(keys(fetcher, issuer, f"made-up-{number}") for number in range(50)))
-    assert site.asked == [jwks_sites.DISCOVERY, jwks_sites.KEYS]
-    clock.advance(jwks_fetcher.AGAIN_S)
-    await keys(fetcher, issuer)
-    assert len(site.asked) == 2
-    await keys(fetcher, issuer, "made-up")
-    assert len(site.asked) == 4
-    clock.advance(jwks_fetcher.FRESH_S_MAX - 1)
-    await keys(fetcher, issuer)
-    assert len(site.asked) == 4
-    clock.advance(1)
-    await keys(fetcher, issuer)
-    assert len(site.asked) == 6
+    assert site.asked == [DISCOVERY, KEYS]
+    for waited_s, key_id, fetches in (
+        (jwks_fetcher.AGAIN_S, "k1", 1),
+        (0, "made-up", 2),
+        (jwks_fetcher.FRESH_S_MAX - 1, "k1", 2),
+        (1, "k1", 3),
+    ):
+        clock.advance(waited_s)
+        await keys(fetcher, issuer, key_id)
+        assert site.asked == [DISCOVERY, KEYS] * fetches
 
 
-async def test_the_last_good_keys_serve_for_an_hour_while_the_issuer_is_away(site: jwks_sites.Site) -> None:
-    clock, issuer = ManualClock(), jwks_sites.issuer_at(site)
+async def test_the_last_good_keys_serve_for_an_hour_while_the_issuer_is_away(site: Site) -> None:
+    clock, issuer = ManualClock(), issuer_at(site)
     site.publish([issuer.jwk()])
     fetcher = jwks_fetcher.JwksClient(clock)
     assert await keys(fetcher, issuer) == ["k1"]
@@ -175,32 +204,32 @@ async def test_the_last_good_keys_serve_for_an_hour_while_the_issuer_is_away(sit
     assert await keys(fetcher, issuer) == ["k1"]
 
 
-def redirected(site: jwks_sites.Site, issuer: TestIssuer) -> None:
-    site.answers["/elsewhere"] = site.answers[jwks_sites.KEYS]
-    site.answers[jwks_sites.KEYS] = (302, {"Location": "/elsewhere"}, b"")
+def redirected(site: Site, issuer: TestIssuer) -> None:
+    site.answers["/elsewhere"] = site.answers[KEYS]
+    site.answers[KEYS] = (302, {"Location": "/elsewhere"}, b"")
 
 
-def answering(body: bytes) -> Callable[[jwks_sites.Site, TestIssuer], None]:
-    return lambda site, _: site.answers.update({jwks_sites.KEYS: (200, {}, body + site.answers[jwks_sites.KEYS][2])})
+def answering(body: bytes) -> Callable[[Site, TestIssuer], None]:
+    return lambda site, _: site.answers.update({KEYS: (200, {}, body + site.answers[KEYS][2])})
 
 
-STRANGE: dict[str, Callable[[jwks_sites.Site, TestIssuer], None]] = {
+STRANGE: dict[str, Callable[[Site, TestIssuer], None]] = {
     "other host": lambda site, issuer: site.publish(
-        [issuer.jwk()], jwks_uri=f"{site.url.replace('127.0.0.1', 'localhost')}{jwks_sites.KEYS}"
+        [issuer.jwk()], jwks_uri=f"{site.url.replace('127.0.0.1', 'localhost')}{KEYS}"
     ),
     "other issuer": lambda site, issuer: site.publish([issuer.jwk()], issuer="https://login.example.com"),
     "redirect": redirected,
     "too large": answering(b" " * jwks_fetcher.BYTES_MAX),
     "no JSON": answering(b"<html>"),
-    "two keys of one id": lambda site, issuer: site.publish([issuer.jwk(), jwks_sites.issuer_at(site).jwk()]),
+    "two keys of one id": lambda site, issuer: site.publish([issuer.jwk(), issuer_at(site).jwk()]),
     "a private key": lambda site, issuer: site.publish([{**issuer.jwk(), "d": "AAAA"}]),
     "no https": lambda _, issuer: setattr(issuer, "url", "http://login.example.com"),
 }
 
 
 @pytest.mark.parametrize("change", STRANGE)
-async def test_keys_that_are_not_the_issuers_own_are_not_taken(site: jwks_sites.Site, change: str) -> None:
-    issuer = jwks_sites.issuer_at(site)
+async def test_keys_that_are_not_the_issuers_own_are_not_taken(site: Site, change: str) -> None:
+    issuer = issuer_at(site)
     site.publish([issuer.jwk()])
     STRANGE[change](site, issuer)
     with pytest.raises(IamApiError, match="IDPCommunicationError"):
@@ -208,9 +237,8 @@ async def test_keys_that_are_not_the_issuers_own_are_not_taken(site: jwks_sites.
     assert "/elsewhere" not in site.asked
 
 
-async def test_keys_of_other_kinds_in_a_fetched_set_are_passed_over(site: jwks_sites.Site) -> None:
-    issuer = jwks_sites.issuer_at(site)
+async def test_keys_of_other_kinds_in_a_fetched_set_are_passed_over(site: Site) -> None:
+    issuer = issuer_at(site)
     others = [{"kty": "EC", "crv": "P-384", "kid": "p384", "x": "AA", "y": "AA"}, {**issuer.jwk(), "alg": "ES384"}]
     site.publish([*others, {**issuer.jwk(), "x5c": ["AA"], "key_ops": ["verify"]}])
     assert await keys(jwks_fetcher.JwksClient(ManualClock()), issuer) == ["k1"]
-    assert len(json.loads(site.answers[jwks_sites.KEYS][2])["keys"]) == 3

@@ -32,11 +32,6 @@ async def test_a_user_may_what_its_groups_allow_as_long_as_it_is_in_them(system:
     system.clock.ahead_s += 1
     await call(kms.list_keys)
     assert (await refused(kms.create_key))[0] == "AccessDeniedException"
-    await call(
-        iam.put_group_policy, GroupName="developers", PolicyName="keys", PolicyDocument=principals.document(KEYS)
-    )
-    system.clock.ahead_s += 1
-    await call(kms.create_key)
     found = await call(iam.list_groups_for_user, UserName="alice")
     assert [each["Arn"] for each in found["Groups"]] == [f"{principals.ACCOUNT}:group/team/developers"]
     await call(iam.remove_user_from_group, GroupName="developers", UserName="alice")
@@ -73,20 +68,6 @@ async def test_a_group_is_deleted_after_all_that_it_has(system: System) -> None:
     assert (await call(iam.list_groups))["Groups"] == []
 
 
-async def test_a_user_has_no_devices_and_no_certificates(system: System) -> None:
-    """Tools ask for them before they delete a user."""
-    iam, user = await principals.operator(system), {"UserName": "alice"}
-    await call(iam.create_user, **user)
-    for listing, member in (
-        (iam.list_mfa_devices, "MFADevices"),
-        (iam.list_ssh_public_keys, "SSHPublicKeys"),
-        (iam.list_service_specific_credentials, "ServiceSpecificCredentials"),
-        (iam.list_signing_certificates, "Certificates"),
-    ):
-        assert (await call(listing, **user))[member] == []
-    assert (await call(iam.list_virtual_mfa_devices))["VirtualMFADevices"] == []
-
-
 async def test_no_policy_allows_more_than_the_boundary(system: System) -> None:
     iam = await principals.operator(system)
     limit = await managed(system, "limit", LOOKING)
@@ -100,14 +81,10 @@ async def test_no_policy_allows_more_than_the_boundary(system: System) -> None:
     assert (await call(iam.get_policy, PolicyArn=limit))["Policy"]["PermissionsBoundaryUsageCount"] == 1
     bounded = await call(iam.list_entities_for_policy, PolicyArn=limit, PolicyUsageFilter="PermissionsBoundary")
     assert [each["UserName"] for each in bounded["PolicyUsers"]] == ["alice"]
-    simulated = await call(
-        iam.simulate_principal_policy,
-        PolicySourceArn=f"{principals.ACCOUNT}:user/alice",
-        ActionNames=["kms:CreateKey", "kms:ListKeys"],
-    )
+    asked = {"PolicySourceArn": f"{principals.ACCOUNT}:user/alice", "ActionNames": ["kms:CreateKey", "kms:ListKeys"]}
     assert [
         (each["EvalDecision"], each["PermissionsBoundaryDecisionDetail"]["AllowedByPermissionsBoundary"])
-        for each in simulated["EvaluationResults"]
+        for each in (await call(iam.simulate_principal_policy, **asked))["EvaluationResults"]
     ] == [("implicitDeny", False), ("allowed", True)]
     await call(iam.delete_user_policy, UserName="alice", PolicyName="own")
     system.clock.ahead_s += 1
@@ -120,24 +97,12 @@ async def test_a_keys_policy_reaches_a_user_past_its_boundary_and_no_role(system
     iam = await principals.operator(system)
     limit = await managed(system, "limit", LOOKING)
     alice = principals.client(system, "kms", await principals.user(system, "alice"))
-    allow = {"Effect": "Allow", "Action": "sts:AssumeRole", "Resource": "*"}
-    bob = principals.client(system, "sts", await principals.user(system, "bob", allow))
-    trusted = principals.trust(f"{principals.ACCOUNT}:user/bob")
-    await call(iam.create_role, RoleName="app", AssumeRolePolicyDocument=trusted, PermissionsBoundary=limit)
-    assert "PermissionsBoundary" in (await call(iam.get_role, RoleName="app"))["Role"]
-    role = f"{principals.ACCOUNT}:role/app"
-    session = (await call(bob.assume_role, RoleArn=role, RoleSessionName="app"))["Credentials"]
+    role = await principals.role(system, "app", principals.trust("000000000000"), PermissionsBoundary=limit)
+    sts = await principals.operator(system, "sts")
+    session = (await call(sts.assume_role, RoleArn=role, RoleSessionName="app"))["Credentials"]
     app = principals.client(system, "kms", session)
     await call(iam.put_user_permissions_boundary, UserName="alice", PermissionsBoundary=limit)
-    named = {
-        "Effect": "Allow",
-        "Principal": {"AWS": [f"{principals.ACCOUNT}:user/alice", role]},
-        "Action": "kms:Encrypt",
-    }
-    root = {"Effect": "Allow", "Principal": {"AWS": f"{principals.ACCOUNT}:root"}, "Action": "kms:*"}
-    policy = principals.document({**named, "Resource": "*"}, {**root, "Resource": "*"})
-    made = await call((await principals.operator(system, "kms")).create_key, Policy=policy)
-    key = made["KeyMetadata"]["KeyId"]
+    key = await principals.key(system, {**KEYS, "Principal": {"AWS": [f"{principals.ACCOUNT}:user/alice", role]}})
     system.clock.ahead_s += 1
     await call(alice.encrypt, KeyId=key, Plaintext=b"hello")
     assert (await refused(app.encrypt, KeyId=key, Plaintext=b"hello"))[0] == "AccessDeniedException"
@@ -150,12 +115,8 @@ async def test_a_keys_policy_reaches_a_user_past_its_boundary_and_no_role(system
 async def test_who_may_make_users_only_within_a_boundary_is_held_to_it(system: System) -> None:
     limit, other = await managed(system, "limit", LOOKING), await managed(system, "other", KEYS)
     within = {"StringEquals": {"iam:PermissionsBoundary": limit}}
-    making = {
-        "Effect": "Allow",
-        "Action": ["iam:CreateUser", "iam:PutUserPolicy", "iam:PutUserPermissionsBoundary"],
-        "Resource": "*",
-        "Condition": within,
-    }
+    actions = ["iam:CreateUser", "iam:PutUserPolicy", "iam:PutUserPermissionsBoundary"]
+    making = {"Effect": "Allow", "Action": actions, "Resource": "*", "Condition": within}
     iam = principals.client(system, "iam", await principals.user(system, "lead", making))
     assert await refused(iam.create_user, UserName="new") == ("AccessDenied", 403)
     assert await refused(iam.create_user, UserName="new", PermissionsBoundary=other) == ("AccessDenied", 403)

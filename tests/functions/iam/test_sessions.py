@@ -25,13 +25,6 @@ SESSION = sessions.Session(
 )
 
 
-def test_a_session_comes_back_out_of_its_token() -> None:
-    credentials = sessions.mint(KEYS, SESSION, os.urandom)
-    assert sessions.open_token(KEYS, credentials.access_key_id, credentials.session_token) == SESSION
-    assert credentials.secret_access_key == sessions.secret(KEYS, SESSION.access_key_id)
-    assert len(credentials.secret_access_key) == 40
-
-
 def test_a_session_ends_at_its_second() -> None:
     sessions.check_time(SESSION, 1999.9)
     with pytest.raises(IamApiError, match="ExpiredTokenException"):

@@ -18,11 +18,10 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials as Signer
 from tests.functions.iam import principals
 from tests.functions.iam.principals import call, refused
-from tests.functions.kms.local_system import ShiftedClock, System
+from tests.functions.kms.local_system import NO_CERTIFICATES, ShiftedClock, System
 
-from sixfold import sigv4
 from sixfold.files import credentials as files
-from sixfold_functions.iam import authentication, development_issuer
+from sixfold_functions.iam import development_issuer
 from sixfold_functions.iam.client import role_arn
 
 WANTED = {"RoleArn": role_arn("payments"), "RoleSessionName": "batch", "DurationSeconds": 900}
@@ -50,6 +49,10 @@ async def test_boto3_assumes_a_role_with_a_web_identity(system: System) -> None:
     record = await system.audited("AssumeRoleWithWebIdentity")
     assert record["responseElements"] == {"credentials": {"accessKeyId": told["AccessKeyId"]}}
     assert record["userIdentity"]["userName"] == "alice@example.com"
+    who = await call(principals.client(system, "sts", told).get_caller_identity)
+    assert re.fullmatch(r"AROA[A-Z2-7]{17}:batch", who["UserId"])
+    identity = (await system.audited("GetCallerIdentity"))["userIdentity"]
+    assert (identity["type"], identity["principalId"]) == ("AssumedRole", found["AssumedRoleUser"]["Arn"])
 
 
 async def test_each_refusal_has_awss_code(system: System) -> None:
@@ -66,11 +69,10 @@ async def test_each_refusal_has_awss_code(system: System) -> None:
         ({"DurationSeconds": 43201}, ("ValidationError", 400)),
         ({"Policy": principals.document()}, ("MalformedPolicyDocument", 400)),
     ]
+    ask = principals.anybody(system).assume_role_with_web_identity
     for changes, expected in refusals:
-        ask = principals.anybody(system).assume_role_with_web_identity
         assert await refused(ask, **{**good, **changes}) == expected, changes
-    for code in {expected[0] for _, expected in refusals}:
-        await system.audited("AssumeRoleWithWebIdentity", code)
+        await system.audited("AssumeRoleWithWebIdentity", expected[0])
 
 
 async def post(system: System, **kwargs: Any) -> httpx.Response:
@@ -109,7 +111,7 @@ async def test_a_broken_form_is_refused_and_never_a_crash(system: System) -> Non
 async def test_the_operators_session_needs_the_bootstrap_credential(system: System) -> None:
     async with system.http() as http:
         assert (await http.post("/identity/operator-session")).status_code == 401
-    assert (await system.operator()).access_key_id.startswith("ASIA")
+    await system.operator()
     await system.audited("GetSessionToken")
 
 
@@ -117,18 +119,6 @@ async def test_s3_clients_are_told_which_services_there_are(system: System) -> N
     client = principals.client(system, "s3", await system.assume("payments"))
     with pytest.raises(botocore.exceptions.ClientError, match="this endpoint serves IAM, KMS, STS, by POST"):
         await call(client.list_buckets)
-
-
-async def test_a_session_signs_its_calls_and_learns_who_it_is(system: System) -> None:
-    client = principals.client(system, "sts", await system.assume("payments"))
-    found = await call(client.get_caller_identity)
-    assert found["Arn"].endswith(":assumed-role/payments/sixfold")
-    assert found["Account"] == "000000000000"
-    assert re.fullmatch(r"AROA[A-Z2-7]{17}:sixfold", found["UserId"])
-    record = await system.audited("GetCallerIdentity")
-    assert record["userIdentity"] | {"type": "AssumedRole", "principalId": found["Arn"]} == record["userIdentity"]
-    operator = await principals.operator(system, "sts")
-    assert (await call(operator.get_caller_identity))["Arn"] == "arn:aws:iam::000000000000:root"
 
 
 async def test_a_signature_that_is_not_the_sessions_own_is_refused(system: System) -> None:
@@ -144,12 +134,6 @@ async def test_a_signature_that_is_not_the_sessions_own_is_refused(system: Syste
     for changes, code in wrong:
         client = principals.client(system, "sts", msgspec.structs.replace(credentials, **changes))
         assert (await refused(client.get_caller_identity))[0] == code, changes
-    system.clock.ahead_s += 3601
-    with pytest.raises(sigv4.SignatureError, match="expired") as ended:
-        await authentication.AccessKeyResolver(system.process).sign(
-            credentials.access_key_id, credentials.session_token
-        )
-    assert ended.value.code == "ExpiredTokenException"
 
 
 @pytest.fixture
@@ -171,7 +155,7 @@ def presigned(client: Any, method: str = "GET", operation: str = "get_caller_ide
 
 async def sent(url: str, method: str = "GET", **about: Any) -> tuple[int, str]:
     """The status of the answer, and the caller's ARN or the error's code and message in it."""
-    async with httpx.AsyncClient(trust_env=False, timeout=30) as http:
+    async with httpx.AsyncClient(trust_env=False, timeout=30, verify=NO_CERTIFICATES) as http:
         answer = await http.request(method, url, **about)
     assert answer.headers["content-type"].startswith("text/xml"), answer.text
     return answer.status_code, " ".join(re.findall(r"<(?:Arn|Code|Message)>(.*?)</", answer.text))

@@ -1,4 +1,4 @@
-"""Sessions for tokens of other issuers."""
+"""Sessions for federated users, and for tokens of other issuers."""
 
 from __future__ import annotations
 
@@ -39,7 +39,6 @@ async def test_a_guest_may_do_what_both_the_session_policy_and_the_user_allow(sy
     alice = principals.client(system, "sts", await principals.user(system, "alice", KEYS, FEDERATE))
     found = await call(alice.get_federation_token, Name="guest-1", Policy=LISTING, DurationSeconds=900)
     arn = "arn:aws:sts::000000000000:federated-user/guest-1"
-    assert found["FederatedUser"] == {"FederatedUserId": "000000000000:guest-1", "Arn": arn}
     who = await call(principals.client(system, "sts", found["Credentials"]).get_caller_identity)
     assert (who["Arn"], who["UserId"]) == (arn, "000000000000:guest-1")
     kms = principals.client(system, "kms", found["Credentials"])
@@ -79,10 +78,7 @@ async def test_who_lets_guests_in_needs_a_policy_for_their_names_and_an_access_k
     kms = principals.client(system, "kms", await federated(operator, "anybody", Policy=LISTING))
     assert await call(kms.list_keys)
     assert (await refused(kms.create_key))[0] == "AccessDeniedException"
-    assert await refused(operator.get_federation_token, Name="anybody", DurationSeconds=3601) == (
-        "ValidationError",
-        400,
-    )
+    assert await refused(operator.get_federation_token, Name="any", DurationSeconds=3601) == ("ValidationError", 400)
 
 
 async def test_a_guests_tags_are_seen_by_policies(system: System) -> None:
@@ -99,17 +95,12 @@ async def test_a_guests_tags_are_seen_by_policies(system: System) -> None:
 
 async def test_nobody_gets_past_a_deny_by_letting_itself_in(system: System) -> None:
     alice = principals.client(system, "sts", await principals.user(system, "alice", ALLOW_ALL))
-    everything = {"Action": "kms:*", "Resource": "*"}
-    policy = principals.document(
-        {"Effect": "Allow", "Principal": {"AWS": f"{principals.ACCOUNT}:root"}, **everything},
-        {"Effect": "Deny", "Principal": {"AWS": f"{principals.ACCOUNT}:user/alice"}, **everything},
-    )
-    iam, keys = await principals.operator(system), await principals.operator(system, "kms")
-    closed = (await call(keys.create_key, Policy=policy))["KeyMetadata"]["KeyId"]
-    opened = (await call(keys.create_key))["KeyMetadata"]["KeyId"]
+    deny = {**KEYS, "Effect": "Deny", "Principal": {"AWS": f"{principals.ACCOUNT}:user/alice"}}
+    closed, opened = await principals.key(system, deny), await principals.key(system)
     kms = principals.client(system, "kms", await federated(alice, Policy=principals.document(ALLOW_ALL)))
     assert await call(kms.describe_key, KeyId=opened)
     assert (await refused(kms.describe_key, KeyId=closed))[0] == "AccessDeniedException"
+    iam = await principals.operator(system)
     [key] = (await call(iam.list_access_keys, UserName="alice"))["AccessKeyMetadata"]
     await call(iam.delete_access_key, UserName="alice", AccessKeyId=key["AccessKeyId"])
     await call(iam.delete_user_policy, UserName="alice", PolicyName="own")

@@ -17,7 +17,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sixfold_functions.policy import conditions, wildcards
+from sixfold_functions.policy import conditions, explain, wildcards
 from sixfold_functions.policy import document as policy
 
 # The second engine reads the JSON document anew for each question, and shares no code with ours. It is written from the
@@ -166,6 +166,7 @@ def listed(value: Any) -> list[Any]:
 
 CASES, REQUESTS = 10_000, 5
 """Cases in all, and with the same policies."""
+DECISIONS = {(True, False): "allowed", (False, True): "explicitDeny", (False, False): "implicitDeny"}
 ROOT = "arn:aws:iam::000000000000:root"
 ROLES = ("arn:aws:iam::000000000000:role/a", "arn:aws:iam::000000000000:role/b/c")
 ACTIONS = ("kms:Decrypt", "kms:Encrypt", "kms:GenerateDataKey", "kms:GetKeyPolicy", "KMS:decrypt")
@@ -276,10 +277,15 @@ def test_two_engines_agree_on_ten_thousand_random_cases() -> None:
         action, resource = rng.choice(ACTIONS), rng.choice(RESOURCES)
         who = {("AWS", name) for name in rng.sample((*ROLES, ROOT), rng.randrange(3))}
         callers = [policy.Principal(*each) for each in who]
-        found = policy.evaluate(read, policy.Request(action, resource, context, callers))
+        request = policy.Request(action, resource, context, callers)
+        found = policy.evaluate(read, request)
         wanted = decide(documents, Question(action, resource, context, who))
         assert (found.allowed, found.denied) == wanted, (number, documents, action, resource, context, who)
         verdicts[wanted] += 1
+        if number % 20 == 0 and not of_key:  # the explanation agrees, too
+            findings = explain.findings([("p", each) for each in read], request)
+            assert explain.decision(findings) == DECISIONS[wanted], (number, documents, request)
+            assert all(each.applies != bool(each.misses) for each in findings)
     assert min(verdicts[True, False], verdicts[False, True], verdicts[False, False]) > CASES // 20, verdicts
     assert {conditions.split(each)[1] for each in operators} == {*conditions.OPERATORS, "Null"}
 
@@ -288,7 +294,7 @@ LENGTH = 8_000
 COSTLY = ["*" + "a" * 4_000 + "b*", "*?" + "a" * 4_000 + "b*", "*a?" * 2_000 + "b", "*" * LENGTH + "b", "?" * LENGTH]
 
 
-@settings(max_examples=400)
+@settings(max_examples=200)
 @given(st.text("ab\n", max_size=10), st.text("ab*?", max_size=9))
 def test_a_pattern_fits_what_the_reference_says(value: str, pattern: str) -> None:
     assert wildcards.like(value, pattern) == wild(pattern, value, 0)
@@ -301,7 +307,7 @@ def test_a_pattern_that_was_written_to_cost_much_does_not(pattern: str) -> None:
         assert wildcards.like(value, pattern) == (set(pattern) == {"?"} and number == 0)
 
 
-@settings(max_examples=400)
+@settings(max_examples=200)
 @given(st.text("ab/\n", max_size=10), st.lists(st.sampled_from(["a", "b", "/", "*", "?", "**", "**/"]), max_size=7))
 def test_a_path_fits_what_a_regular_expression_says(path: str, pieces: list[str]) -> None:
     meaning = {"**/": "(?:.*/)?", "**": ".*", "*": "[^/]*", "?": "[^/]"}

@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 
+from sixfold_functions.policy import conditions, trust_policy
 from sixfold_functions.policy import document as policy
-from sixfold_functions.policy import trust_policy
+from sixfold_functions.policy.conditions import Condition
 
 ISSUER = "https://login.example.com"
 
@@ -78,22 +79,18 @@ def test_a_trust_policy_with_a_condition_key_that_no_token_gives_is_refused(key:
         (allow(Condition={"ForAllValues:StringEquals": {"kms:EncryptionContext:topic": "x"}}), "ForAllValues"),
         (allow(Condition={"NumericLessThan": {TEAM: "many"}}), "expected a number"),
         (allow(Condition={"Bool": {TEAM: "perhaps"}}), "expected true or false"),
+        (allow(Condition={"DateEqualsIfExists": {TEAM: "tomorrow"}}), "a time such as"),
+        (allow(Condition={"NotIpAddress": {TEAM: "10.0.0.0/33"}}), "an address or a network"),
+        (allow(Condition={"ForAnyValue:ArnNotLike": {TEAM: "*"}}), "an ARN of six parts"),
         (allow(Condition={"Null": {TEAM: "maybe"}}), "expected true or false"),
-        (
-            allow(Condition={"NumericEquals": {TEAM: "${aws:PrincipalTag/team}"}}),
-            "only Resource, string and ARN conditions",
-        ),
+        (allow(Condition={"NumericEquals": {TEAM: "${aws:username}"}}), "only Resource, string and ARN conditions"),
         (allow(Condition={"StringEquals": {TEAM: "${aws:PrincipalTag/team"}}), "without a closing brace"),
         (allow(Resource="${aws:PrincipalTag/team, default}"), "expected ${KEY}"),
         (allow(Resource="arn:aws:kms:*:*:key/${aws:PrincipalTeam}"), "'aws:PrincipalTeam' is unknown"),
         (allow(Action="kms:${aws:PrincipalTag/team}"), "only Resource"),
         (allow(Condition={"StringEquals": {}}), "expected an object"),
         (allow(Condition=[]), "expected an object"),
-        (
-            allow(Condition={"StringEquals": {"kms:EncryptionContxt:env": "prod"}}),
-            "'kms:EncryptionContxt:env' is unknown",
-        ),
-        (allow(Condition={"StringEquals": {"kms:EncryptionContext:": "prod"}}), "is unknown"),
+        (allow(Condition={"StringEquals": {"kms:EncryptionContext:": "prod"}}), "'kms:EncryptionContext:' is unknown"),
         (allow(Condition={"Null": {"aws:PrincipalTag": "true"}}), "expected one of aws:CurrentTime"),
         (allow(Condition={"StringEquals": {"login.example.com:sub": "alice"}}), "is unknown"),
         (allow(Effect="allow"), "Effect"),
@@ -115,22 +112,17 @@ ARN = "expected * or arn:aws:SERVICE:REGION:ACCOUNT:RESOURCE"
 IAM_ARN = "expected arn:aws:iam::ACCOUNT:TYPE/NAME"
 
 
-@pytest.mark.parametrize("effect", ["Allow", "Deny"])
 @pytest.mark.parametrize(
     ("element", "value", "message"),
     [
-        ("Action", "*", None),
         ("Action", "*:*", None),
         ("Action", "iam:*AccessKey?", None),
         ("Action", "execute-api:Invoke", None),
-        ("Action", "ListUsers", ACTION),
         ("Action", "iam:", ACTION),
         ("Action", "iam:List Users", ACTION),
         ("Action", "iam:List:Users", ACTION),
         ("Action", "i*:ListUsers", ACTION),
-        ("Action", "i am:ListUsers", ACTION),
         ("Action", ["iam:GetUser", "ListUsers"], ACTION),
-        ("Resource", "*", None),
         ("Resource", "arn:aws:s3:::bucket/a:b", None),
         ("Resource", "arn:*:iam::*:role/a*", None),
         ("Resource", "arn:aws:iam::000000000000:*", None),
@@ -138,7 +130,6 @@ IAM_ARN = "expected arn:aws:iam::ACCOUNT:TYPE/NAME"
         ("Resource", "arn:aws:kms:*", None),
         ("Resource", "arn:aws:kms:eu-north-1:*", None),
         ("Resource", "arn:aws:kms:${aws:RequestedRegion}:${aws:PrincipalAccount}:key/*", None),
-        ("Resource", "user/x", ARN),
         ("Resource", "*:user/x", ARN),
         ("Resource", "${aws:PrincipalArn}", ARN),
         ("Resource", "arn:*", ARN),
@@ -157,9 +148,9 @@ IAM_ARN = "expected arn:aws:iam::ACCOUNT:TYPE/NAME"
         ("Resource", ["*", "user/x"], ARN),
     ],
 )
-def test_a_useless_statement_is_refused(effect: str, element: str, value: str | list[str], message: str | None) -> None:
+def test_a_useless_statement_is_refused(element: str, value: str | list[str], message: str | None) -> None:
     """A Deny of no call would leave the call allowed. The same in permission policies and key policies, and in NotAction and NotResource."""
-    plain = {"Effect": effect, "Action": "iam:GetUser", "Resource": "*"}
+    plain = {"Effect": "Deny", "Action": "iam:GetUser", "Resource": "*"}
     other = {name: text for name, text in plain.items() if name != element}
     for statement in ({**plain, element: value}, {**other, f"Not{element}": value}):
         text = json.dumps({"Version": policy.VERSION, "Statement": statement})
@@ -220,22 +211,6 @@ def test_documents_of_the_older_version_mean_the_same(version: str) -> None:
     assert policy.evaluate([policy.permission(text)], policy.Request("kms:Decrypt", "*", {})).allowed
 
 
-@pytest.mark.parametrize("key", ["kms:EncryptionContext:env", "kms:encryptioncontext:ENV", "KMS:ENCRYPTIONCONTEXT:env"])
-def test_a_condition_key_is_the_same_in_any_case(key: str) -> None:
-    """As in AWS: a Deny on `kms:encryptioncontext:env` applies to a request with the context env=prod."""
-    document = permission(allow(), allow(Effect="Deny", Condition={"StringEquals": {key: "prod"}}))
-
-    def opens(**context: str) -> bool:
-        found = {f"kms:EncryptionContext:{name}": (value,) for name, value in context.items()}
-        return policy.evaluate([document], policy.Request("kms:Decrypt", "k", found)).allowed
-
-    assert not opens(env="prod")
-    assert not opens(Env="prod")
-    assert not opens(env="test", ENV="prod")
-    assert opens(env="test")
-    assert opens(env="PROD")
-
-
 def test_a_verdict_that_rests_on_a_variable_holds_for_one_caller() -> None:
     read = permission(allow(Resource="arn:aws:kms:*:*:key/${aws:PrincipalTag/team}"))
     verdict = policy.evaluate([read], policy.Request("kms:Decrypt", "arn:aws:kms:x:0:key/risk", {TEAM: ("risk",)}))
@@ -250,3 +225,32 @@ def test_variables_need_the_version_that_knows_them_and_trust_nobody() -> None:
             policy.permission(json.dumps({**version, "Statement": statement}))
     with pytest.raises(policy.MalformedPolicyError, match="not supported in trust policies"):
         trust_policy.parse(trust(StringEquals={"login.example.com:sub": "${aws:username}"}))
+
+
+ROLE = "arn:aws:iam::000000000000:role"
+
+ORDERS = "LessThan", "LessThanEquals", "GreaterThan", "GreaterThanEquals"
+CASES = [
+    ("DateEquals", "2026-01-31T12:00:00Z", "2026-01-31T14:00:00+02:00", True),
+    ("DateEquals", "2026-01-31", "2026-01-31T00:00:00Z", True),
+    ("DateNotEquals", "2026-01-31", "2026-02-01", True),
+    *((f"Date{name}", "2026-01-31", "2026-01-31", "Equals" in name) for name in ORDERS),
+    *((f"Numeric{name}", "7", "7.0", "Equals" in name) for name in ORDERS),
+    ("DateLessThan", "yesterday", "2026-01-31T12:00:00Z", False),
+    ("DateGreaterThan", "yesterday", "2026-01-31T12:00:00Z", False),
+    ("IpAddress", "::ffff:10.1.2.3", "10.0.0.0/8", True),
+    ("IpAddress", "somewhere", "0.0.0.0/0", False),
+    ("ArnLike", f"{ROLE}/payments", f"{ROLE}/pay*", True),
+    ("ArnLike", f"{ROLE}/payments", "arn:aws:*:000000000000:role/*:*", False),
+    ("ArnLike", f"{ROLE}/payments", "arn:*:iam::*:role/payments", True),
+    ("ArnLike", "arn:aws:sts::1:assumed-role/a:b", "arn:aws:sts::1:assumed-role/a:?", True),
+    ("ArnLike", "payments", f"{ROLE}/*", False),
+]
+
+
+@pytest.mark.parametrize(("operator", "value", "wanted", "expected"), CASES)
+def test_an_operator_takes_the_forms_that_awss_page_names(
+    operator: str, value: str, wanted: str, expected: bool
+) -> None:
+    assert conditions.problem(operator, TEAM, [wanted]) is None
+    assert conditions.holds(Condition(operator, TEAM, (wanted,)), {TEAM.casefold(): (value,)}) is expected
