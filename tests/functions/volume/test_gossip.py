@@ -180,10 +180,10 @@ async def test_an_emptied_copy_is_filled_by_its_peers_and_counts_once_a_writer_a
     async def filled() -> bool:
         return any(copy.copy == "b1" and copy.complete_lsn == 80 for copy in (await aged.status()).copies)
 
-    await aged.stop("a1", "a2", "c1")
     await aged.lose("b1")
     await aged.start("b1")
     await eventually(filled, "the copy has everything", 60.0)
+    await aged.stop("a1", "a2", "c1")
     with pytest.raises(QuorumLostError) as lost:
         async with aged.writer(settings=WriterSettings(takeover_timeout_s=2.0)):
             pass

@@ -25,7 +25,7 @@ from sixfold_functions.volume.cli import nodes
 from sixfold_functions.volume.client import QuorumLostError, RequestRefusedError, WriterSettings
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.protocol.acceptor import Acceptor
-from sixfold_functions.volume.protocol.membership import FIRST, Membership, MembershipError
+from sixfold_functions.volume.protocol.membership import FIRST, Membership, MembershipError, event_of, of_event
 from sixfold_functions.volume.protocol.quorum import FOUR_OF_SIX, Power, Quorum, Sets
 from sixfold_functions.volume.protocol.recovery import Recovery, State
 from sixfold_functions.volume.protocol.tracker import QuorumTracker, following
@@ -59,6 +59,12 @@ def test_a_replacement_is_undone_and_neither_name_nor_number_is_used_again() -> 
 def test_a_change_that_cannot_begin_says_why(before: Membership, step: object, says: str) -> None:
     with pytest.raises(MembershipError, match=says):
         step(before)  # type: ignore[operator]
+
+
+def test_a_membership_is_the_same_after_its_event() -> None:
+    joint = FIRST.replacing("b2").of_epoch(E2)
+    for each in (FIRST, joint, joint.settle(), joint.settle().replaced()):
+        assert of_event(event_of(each, "default")) == each
 
 
 @st.composite

@@ -14,7 +14,7 @@ from sixfold_functions.volume.protocol.acceptor import Acceptor, Redo
 from sixfold_functions.volume.protocol.epoch import after, make, text
 from sixfold_functions.volume.protocol.log import ISLANDS_MAX
 from sixfold_functions.volume.protocol.recovery import Recovery, State
-from sixfold_functions.volume.protocol.repair import Fill, RepairPlan
+from sixfold_functions.volume.protocol.repair import Fill, RepairPlan, own
 from sixfold_functions.volume.protocol.sequencer import Append, Batch, Limits, Request, Sequencer
 from sixfold_functions.volume.protocol.tracker import QuorumTracker
 
@@ -255,6 +255,11 @@ def test_a_batch_of_an_unknown_newer_epoch_fences_but_does_not_count() -> None:
     copy.take(truncation(E2, 2, source=E1), 9)
     said = copy.acknowledgement()
     assert (said.log_epoch, said.complete_lsn) == (E2, 3)
+
+
+def test_a_copy_asks_for_no_gap_before_it_knows_where_the_new_epoch_begins() -> None:
+    mine = own(node(*FRESH, batch(1, 5), batch(9, 9), bump(E2)), 5)
+    assert (mine.epoch, mine.begun, mine.missing_last_lsn) == (E2, False, 0)
 
 
 def test_durable_records_of_another_history_replace_a_copys_own_as_soon_as_all_of_them_are_there() -> None:

@@ -27,6 +27,7 @@ from sixfold_functions.volume.client import ConsistencyPoint, ReplicaOvertakenEr
 from sixfold_functions.volume.disk import LogDamagedError
 from sixfold_functions.volume.node_client import CompactedError
 from sixfold_functions.volume.protocol import repair
+from sixfold_functions.volume.protocol.acceptor import entry_of
 from sixfold_functions.volume.protocol.log import End, Entry, PrefixState
 from sixfold_functions.volume.protocol.retention import Needs, ReadPoints, collectable_lsn, first_kept, highest_lsn
 from sixfold_functions.volume.storage import index
@@ -194,7 +195,7 @@ async def test_a_log_stays_as_large_as_its_rule_says(volume: InsideVolume, monke
             sizes: list[int] = []
 
             async def is_trimmed(writer: VolumeWriter = writer, sizes: list[int] = sizes) -> bool:
-                await appended(writer, 5)
+                await appended(writer, 1)
                 found = await kept(volume)
                 sizes.extend(size for floor, size in found.values() if floor)
                 return all(floor > 0 and size < largest + 3 * SEGMENT for floor, size in found.values())
@@ -250,12 +251,16 @@ class TrimmedVolume:
         self.trimmed_lsn = trimmed_lsn
         self.backup_lsn = backup_lsn
         self.world.writer_made = self._made
-        self.writer = Writer(self.world, "w0")
-        settle(self.world, self.writer)
+        self.follow("w0")
 
     def _made(self, writer: Writer) -> None:
         writer.outlet.low_water = lambda durable_lsn: durable_lsn
         writer.outlet.held = lambda low_water_lsn: (min(low_water_lsn, self.backup_lsn), self.trimmed_lsn)
+
+    def follow(self, name: str) -> None:
+        """Another writer comes."""
+        self.writer = Writer(self.world, name)
+        settle(self.world, self.writer)
 
     def write(self, appends: int = 300) -> None:
         """So many appends, each delivered to the copies that run."""
@@ -464,3 +469,29 @@ def test_a_copy_that_lost_its_folder_begins_where_the_copy_begins_that_keeps_mos
     settle(world, made.writer, resting=True)
     assert not world.joining()
     assert made.is_level()
+
+
+def test_where_a_log_begins_is_known_exactly() -> None:
+    collected = TrimmedVolume(trimmed_lsn=0)
+    world, rng = collected.world, collected.world.rng
+    world.copies["c2"].collector.collect = lambda: False  # type: ignore[method-assign]
+    found: set[int] = set()
+    for number in range(8):
+        world.unreliable = 0.1
+        for _ in range(60):
+            collected.writer.append(rng.choice([1, 2, 7]))
+            for copy in rng.sample(sorted(world.copies), 4):
+                world.deliver(copy, rng.choice([1, 3, 50]))
+            if rng.random() < 0.5:
+                collected.writer.listen()
+        world.unreliable = 0.0
+        collected.follow(f"w{number + 1}")
+        collected.trim(collected.writer.tracker.durable_lsn - 30)
+        ends, end = {0: End()}, End()
+        for batch in collected.batches("c2"):
+            end = end.after(entry_of(batch, None))
+            ends[end.last_lsn] = end
+        for name, made in world.copies.items():
+            assert made.collector.end() == ends[made.compacted_lsn], name
+            found.add(made.compacted_lsn)
+    assert len(found) > 5

@@ -309,6 +309,16 @@ def test_a_sealed_segment_that_lost_its_end_stops_the_copy() -> None:
             list(log(disk).replay())
 
 
+def test_damage_in_a_sealed_segment_is_an_error_to_its_readers_and_stops_nobody() -> None:
+    world = grown()
+    path, starts = frames_of(world, 4)
+    world.disks["a1"].damage(path, starts[-4] + 50)  # the last is the seal
+    restart(world)
+    with pytest.raises(LogDamagedError, match=r"00000005\.seg: the frame at byte \d+ is damaged"):
+        payloads(world)
+    assert payloads(world, "a1", 120) == payloads(world, "b1", 120)
+
+
 def test_a_damaged_index_is_named_and_made_anew_where_it_is_missing() -> None:
     world = grown()
     disk = world.disks["a1"]
