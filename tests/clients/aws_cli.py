@@ -20,6 +20,22 @@ def session_of(page: Page) -> str:
     return "".join(each.text for each in page.blocks if each.text.startswith("aws "))
 
 
+def environment(url: str, region: str) -> dict[str, str]:
+    """Variables with which AWS's clients call the gateway at `url`, and use no settings of the machine."""
+    return {
+        "AWS_ENDPOINT_URL": url,
+        "AWS_EC2_METADATA_DISABLED": "true",
+        **dict.fromkeys(("AWS_REGION", "AWS_DEFAULT_REGION"), region),
+        **dict.fromkeys(("AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"), os.devnull),
+        **dict.fromkeys(("NO_PROXY", "no_proxy"), "*"),
+    }
+
+
+def operator_environment(url: str, data_dir: Path) -> dict[str, str]:
+    secret = credentials.token(credentials.bootstrap(data_dir))
+    return {**environment(url, REGION), "AWS_ACCESS_KEY_ID": "bootstrap", "AWS_SECRET_ACCESS_KEY": secret}
+
+
 def run(script: str, url: str, data_dir: Path, folder: Path) -> str:
     """Output of a script that must succeed. It runs in `folder`, as the operator of the gateway at `url`."""
     try:
@@ -31,16 +47,9 @@ def run(script: str, url: str, data_dir: Path, folder: Path) -> str:
     program.write_text(f'#!/bin/sh\nexec "{python}" -m awscli "$@"\n')
     program.chmod(0o755)
     variables = {name: value for name, value in os.environ.items() if not name.startswith(("AWS_", "GIT_"))}
-    variables |= {
-        "PATH": f"{program.parent}:{variables['PATH']}",
-        "GIT_TERMINAL_PROMPT": "0",
-        "AWS_ENDPOINT_URL": url,
-        "AWS_DEFAULT_REGION": REGION,
-        "AWS_ACCESS_KEY_ID": "bootstrap",
-        "AWS_SECRET_ACCESS_KEY": credentials.token(credentials.bootstrap(data_dir)),
-        **dict.fromkeys(("AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE", "GIT_CONFIG_GLOBAL"), os.devnull),
-        **dict.fromkeys(("NO_PROXY", "no_proxy"), "*"),
-    }
+    variables |= operator_environment(url, data_dir)
+    variables |= {"PATH": f"{program.parent}:{variables['PATH']}", "GIT_TERMINAL_PROMPT": "0"}
+    variables["GIT_CONFIG_GLOBAL"] = os.devnull
     done = subprocess.run(["bash", "-ec", script], capture_output=True, text=True, env=variables, cwd=folder)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout

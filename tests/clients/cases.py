@@ -98,19 +98,23 @@ class Account:
 
     def __init__(self, endpoint: str, secret: str) -> None:
         self._endpoint = endpoint
-        self._sessions = {"": boto3.Session("bootstrap", secret)}
+        self._session = boto3.Session()  # one for all callers, as each session loads AWS's models again
+        self._keys: dict[str, tuple[str, ...]] = {"": ("bootstrap", secret)}
+
+    def client(self, service: str, who: str, region: str, unvalidated: bool = False) -> Any:
+        return self._client(service, self._keys[who], region, unvalidated)
 
     @functools.cache  # noqa: B019
-    def client(self, service: str, who: str, region: str, unvalidated: bool = False) -> Any:
+    def _client(self, service: str, key: tuple[str, ...], region: str, unvalidated: bool) -> Any:
+        named = dict(zip(("aws_access_key_id", "aws_secret_access_key", "aws_session_token"), key, strict=False))
         config = Config(parameter_validation=not unvalidated)
-        return self._sessions[who].client(service, endpoint_url=self._endpoint, region_name=region, config=config)
+        return self._session.client(service, region, endpoint_url=self._endpoint, config=config, **named)
 
     def assume(self, role: str, name: str, **options: Any) -> None:
         """Opens the session `name`."""
         made = self.client("sts", "", REGION).assume_role(RoleArn=role, **{"RoleSessionName": "case", **options})
         given = made["Credentials"]
-        self._sessions[name] = boto3.Session(given["AccessKeyId"], given["SecretAccessKey"], given["SessionToken"])
-        Account.client.cache_clear()
+        self._keys[name] = (given["AccessKeyId"], given["SecretAccessKey"], given["SessionToken"])
 
     def check(self, case: dict[str, Any], step: dict[str, Any], known: dict[str, Any]) -> None:
         """Makes one call. Raises AssertionError or ClientError if the answer is not AWS's."""

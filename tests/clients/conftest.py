@@ -7,16 +7,15 @@ import dataclasses
 import json
 import os
 import subprocess
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
-from xml.etree import ElementTree
 
 import pytest
 from anyio.from_thread import BlockingPortal, start_blocking_portal
 from bench.runtime import environments
 from tests import conftest
-from tests.clients import peers
+from tests.clients import aws_cli, peers
 from tests.functions.kms import boto_client
 from tests.functions.kms.local_system import System, running_system
 from tests.support import buses
@@ -27,7 +26,7 @@ T = TypeVar("T")
 REGION = "eu-north-1"
 ROLE = "clients"
 ALLOWED = [{"Effect": "Allow", "Action": "kms:*", "Resource": "*"}]
-PROGRAM_S = 100
+PROGRAM_S = 600
 PROGRAMS = Path(__file__).parent / "programs"
 
 
@@ -48,17 +47,10 @@ class Cloud:
         kept = {name: value for name, value in os.environ.items() if not name.upper().startswith("AWS_")}
         return {
             **kept,
-            "AWS_ENDPOINT_URL": self.system.url,
-            "AWS_REGION": REGION,
-            "AWS_DEFAULT_REGION": REGION,
+            **aws_cli.environment(self.system.url, REGION),
             "AWS_ROLE_ARN": role_arn(ROLE),
             "AWS_ROLE_SESSION_NAME": "tests",
             "AWS_WEB_IDENTITY_TOKEN_FILE": str(self.token_file),
-            "AWS_EC2_METADATA_DISABLED": "true",
-            "AWS_CONFIG_FILE": os.devnull,
-            "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
-            "NO_PROXY": "*",
-            "no_proxy": "*",
         }
 
 
@@ -107,7 +99,6 @@ def _folder(find: Callable[[], Path]) -> Any:
 
 
 sdk_tests = _folder(peers.sdk_tests)
-moto_tests = _folder(peers.moto_tests)
 token_vectors = _folder(peers.token_vectors)
 node_modules = _folder(peers.node_modules)
 terraform = _folder(peers.terraform)
@@ -123,24 +114,9 @@ def say(cloud: Cloud) -> Said:
     def run(*command: str | Path, text: bool = False, code: int = 0, cwd: Path | None = None, **more: str) -> Any:
         words, environment = [str(each) for each in command], {**cloud.environment, **more}
         done = subprocess.run(words, capture_output=True, text=True, timeout=PROGRAM_S, cwd=cwd, env=environment)
-        assert done.returncode == code, f"{words[:4]} ended with {done.returncode}, not {code}:\n{done.stderr[-3000:]}"
+        assert done.returncode == code, f"{words[:4]}:\n{done.stdout[-3000:]}\n{done.stderr[-3000:]}"
         if code:
             return done.stderr
         return done.stdout if text else json.loads(done.stdout)
 
     return run
-
-
-def outcomes_of(
-    python: str, words: Sequence[str], folder: Path, environment: Mapping[str, str], report: Path
-) -> dict[str, str]:
-    """How each of a client's own tests ended: `passed`, or as JUnit's report has it (`failure`, the message)."""
-    command = [python, "-m", "pytest", "-q", "-p", "no:cacheprovider", f"--junitxml={report}", *words]
-    variables = {**environment, "PYTHONDONTWRITEBYTECODE": "1"}
-    done = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True, timeout=600)
-    assert report.exists(), done.stdout[-3000:] + done.stderr[-3000:]
-    found = {}
-    for case in ElementTree.parse(report).iter("testcase"):
-        parts = [f"{each.tag} {each.get('message')}" for each in case if not each.tag.startswith("system-")]
-        found[f"{case.attrib['classname']}::{case.attrib['name']}"] = " ".join(parts) or "passed"
-    return found

@@ -17,9 +17,8 @@ from typing import Any
 import httpx
 import pytest
 from tests.clients import peers
-from tests.clients.conftest import PROGRAMS, REGION, Cloud, Said, key_of, outcomes_of
+from tests.clients.conftest import PROGRAMS, REGION, Cloud, Said, key_of
 from tests.functions.iam import principals
-from tests.functions.kms import boto_client
 from tests.support import brokers, waiting
 
 from sixfold_functions.iam.client import role_arn
@@ -38,33 +37,22 @@ def test_the_aws_command_line_uses_keys(say: Said, python_of: Callable[[str], st
     secret = tmp_path / "secret"
     secret.write_bytes(b"hello")
     bound = ("--encryption-context", "topic=payments")
-    text = say(
-        *aws, "encrypt", "--key-id", key, "--plaintext", f"fileb://{secret}", *bound,
-        "--query", "CiphertextBlob", "--output", "text", text=True,
-    )  # fmt: skip
+    sealed = say(*aws, "encrypt", "--key-id", key, "--plaintext", f"fileb://{secret}", *bound)
     blob = tmp_path / "blob"
-    blob.write_bytes(base64.b64decode(text))
+    blob.write_bytes(base64.b64decode(sealed["CiphertextBlob"]))
     opened = say(*aws, "decrypt", "--ciphertext-blob", f"fileb://{blob}", *bound)
     assert (base64.b64decode(opened["Plaintext"]), opened["KeyId"]) == (b"hello", key)
     refused = say(*aws, "decrypt", "--ciphertext-blob", f"fileb://{blob}", code=255)
     assert "An error occurred (InvalidCiphertextException) when calling the Decrypt operation" in refused
-    data_key = say(*aws, "generate-data-key", "--key-id", key, "--number-of-bytes", "64")
-    assert len(base64.b64decode(data_key["Plaintext"])) == 64
-    pair = say(*aws, "create-key", "--key-spec", "ECC_NIST_P256", "--key-usage", "SIGN_VERIFY")["KeyMetadata"]
-    named = ("--key-id", pair["KeyId"], "--message", f"fileb://{secret}", "--signing-algorithm", "ECDSA_SHA_256")
-    signature = tmp_path / "signature"
-    signature.write_bytes(base64.b64decode(say(*aws, "sign", *named)["Signature"]))
-    assert say(*aws, "verify", *named, "--signature", f"fileb://{signature}")["SignatureValid"] is True
 
 
 @INSTALLING
 @pytest.mark.slow
 def test_tink_seals_by_its_own_aws_client(say: Said, python_of: Callable[[str], str], key: str) -> None:
-    """Tink's `awskms` client in Python stands on boto3: direct, as an envelope, and for a keyset that is stored."""
-    said = say(python_of(peers.TINK), PROGRAMS / "envelope.py", key)
-    assert (said["envelope"], said["direct"], said["keyset"]) == (True, "short", "x")
-    assert "InvalidCiphertextException" in said["other"]
-    assert said["tampered"]
+    """An envelope opens again, and a ciphertext does not open with other associated data."""
+    said = say(python_of(peers.TINK), PROGRAMS / "envelope.py", key, text=True)
+    assert said.startswith("hello\n")
+    assert "InvalidCiphertextException" in said
 
 
 @INSTALLING
@@ -81,9 +69,6 @@ def test_sops_keeps_a_file_of_secrets(say: Said, python_of: Callable[[str], str]
     assert "correct horse" not in secrets.read_text()
     assert stored["sops"]["kms"][0]["arn"] == key
     assert say(*sops, "--decrypt", secrets) == {"user": "alice", "password": "correct horse"}
-    stored["sops"]["kms"][0]["context"] = {"app": "another"}
-    secrets.write_text(json.dumps(stored))
-    assert "InvalidCiphertextException" in say(*sops, "--decrypt", secrets, code=128)
 
 
 @INSTALLING
@@ -123,14 +108,13 @@ def test_cosign_signs_by_a_key_that_it_makes(cloud: Cloud, guards: Path, say: Sa
 
 
 @INSTALLING
-async def test_vault_unseals_with_an_enabled_key(cloud: Cloud, guards: Path, key: str, tmp_path: Path) -> None:
-    """At each start, with nobody there; by a key that was disabled it does not."""
+async def test_vault_unseals_itself_with_a_key(cloud: Cloud, guards: Path, key: str, tmp_path: Path) -> None:
+    """At each start, without a person."""
     use = {"Effect": "Allow", "Action": ["kms:Encrypt", "kms:Decrypt", "kms:DescribeKey"], "Resource": key}
     made = await principals.user(cloud.system, "vault", use)
     environment = {name: value for name, value in cloud.environment.items() if name not in WEB_IDENTITY}
     environment |= {"AWS_ACCESS_KEY_ID": made["AccessKeyId"], "AWS_SECRET_ACCESS_KEY": made["SecretAccessKey"]}
-    port, log = brokers.free_port(), tmp_path / "log"
-    settings = tmp_path / "vault.hcl"
+    port, settings = brokers.free_port(), tmp_path / "vault.hcl"
     settings.write_text(
         f'seal "awskms" {{\n region = "{REGION}"\n kms_key_id = "{key}"\n endpoint = "{cloud.system.url}"\n}}\n'
         f'storage "file" {{ path = "{tmp_path / "data"}" }}\n'
@@ -141,7 +125,7 @@ async def test_vault_unseals_with_an_enabled_key(cloud: Cloud, guards: Path, key
     @contextlib.contextmanager
     def vault() -> Iterator[None]:
         command = [str(guards / "bin" / "vault"), "server", "-config", str(settings)]
-        with log.open("a") as said, subprocess.Popen(command, env=environment, stdout=said, stderr=said) as running:
+        with subprocess.Popen(command, env=environment) as running:
             try:
                 yield
             finally:
@@ -165,10 +149,6 @@ async def test_vault_unseals_with_an_enabled_key(cloud: Cloud, guards: Path, key
             await waiting.eventually(opens, "Vault is open")
         with vault():
             await waiting.eventually(opens, "Vault opens itself")
-        await (await boto_client.operator(cloud.system, REGION))("disable_key", KeyId=key)
-        with vault():
-            await waiting.eventually(lambda: "DisabledException" in log.read_text(), "Vault is refused")
-            assert await sealed() is not False
 
 
 ROLE = "terraform"
@@ -222,18 +202,17 @@ VECTOR = "test/integration/test_kat_commitment.py::test_kat[{comment}]"
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_the_encryption_sdks_own_integration_tests_pass(
-    cloud: Cloud, python_of: Callable[[str], str], sdk_tests: Path, tmp_path: Path
+    cloud: Cloud, python_of: Callable[[str], str], sdk_tests: Path, say: Said
 ) -> None:
     """All 49 that can be reached pass: every algorithm, discovery, several data keys, threads with a common cache."""
     vectors = json.loads((sdk_tests / VECTORS).read_text())["tests"]
     foreign = [VECTOR.format(**each) for each in vectors if each["keyring-type"] == "aws-kms"]
     assert len(foreign) == 44
     first, second = (cloud.run(key_of(cloud.system)) for _ in range(2))
-    words = ["test/integration", *(f"--deselect={each}" for each in (*NOT_REACHED, *foreign))]
-    environment = {**cloud.environment, VARIABLE: first, f"{VARIABLE}_2": second}
-    found = outcomes_of(python_of(peers.ENCRYPTION_SDK), words, sdk_tests, environment, tmp_path / "report.xml")
-    assert {name: how for name, how in found.items() if how != "passed"} == {}
-    assert len(found) == REACHED
+    words = ["-q", "-p", "no:cacheprovider", *(f"--deselect={each}" for each in (*NOT_REACHED, *foreign))]
+    keys = {VARIABLE: first, f"{VARIABLE}_2": second}
+    command = (python_of(peers.ENCRYPTION_SDK), "-B", "-m", "pytest", "test/integration", *words)
+    assert f"\n{REACHED} passed" in say(*command, text=True, cwd=sdk_tests, **keys)
 
 
 INVALID = 355

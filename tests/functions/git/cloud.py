@@ -2,46 +2,36 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import dataclasses
 import functools
-import logging
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+import os
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
-from anyio.from_thread import BlockingPortal, start_blocking_portal
+from anyio.from_thread import start_blocking_portal
 from tests.clients.cases import REGION, Account
-from tests.functions.deploy.cloud import Json, policy, refusal, unique
-from tests.functions.deploy.local_system import Door, System
+from tests.functions.deploy import cloud as deployments
+from tests.functions.deploy.cloud import Json, policy, unique
+from tests.functions.deploy.local_system import running_system
 from tests.functions.git.git_client import Git
-from tests.functions.kms.local_system import quick
-from tests.support.waiting import eventually
+from tests.support import lambda_handlers
 
-from sixfold.bus import open_bus
-from sixfold.capability import LAMBDA, Capability, Catalog, functions_of
-from sixfold.files import credentials
-from sixfold.process import Process
-from sixfold.telemetry import logs
-from sixfold.worker import runner
+from sixfold.aws_lambda import lambda_function
+from sixfold.capability import LAMBDA, Capability
+from sixfold.files import credentials, system_file
 from sixfold_events import Event
 from sixfold_functions.git.capability import capability
 from sixfold_functions.iam.capability import capability as identity
 
-__all__ = ["Cloud", "Json", "policy", "refusal", "running_cloud", "unique"]
-
-T = TypeVar("T")
+C = TypeVar("C", bound=deployments.Cloud)
 E = TypeVar("E", bound=Event)
+handler = lambda_function(lambda_handlers.given, name="handler")
+HANDLERS = Capability(name="handlers", summary="A Lambda handler for triggers", functions=(__name__,))
 
 
-@dataclasses.dataclass
-class Cloud:
+class Cloud(deployments.Cloud):
     """The system, and clients of its operator: `api` for CodeCommit, `iam`, and the real `git`."""
-
-    system: System
-    loop: BlockingPortal
-    account: Account
 
     def __post_init__(self) -> None:
         self.api, self.iam = (self.account.client(each, "", REGION) for each in ("codecommit", "iam"))
@@ -59,17 +49,15 @@ class Cloud:
         self.git("clone", "--quiet", url, str(folder))
         return folder
 
-    def caller(self, *statements: Json, region: str = REGION) -> Any:
-        """A client in the name of a new role with these permissions."""
-        name, trust = (
-            unique("role"),
-            {"Principal": {"AWS": "arn:aws:iam::000000000000:root"}, "Action": "sts:AssumeRole"},
-        )
-        arn = self.iam.create_role(RoleName=name, AssumeRolePolicyDocument=policy(trust))["Role"]["Arn"]
-        if statements:
-            self.iam.put_role_policy(RoleName=name, PolicyName="p", PolicyDocument=policy(*statements))
-        self.account.assume(arn, arn)
-        return self.account.client("codecommit", arn, region)
+    def caller(self, *statements: Json, service: str = "codecommit", region: str = REGION) -> Any:
+        return super().caller(*statements, service=service, region=region)
+
+    def access_key(self, name: str, *statements: Json) -> tuple[str, str]:
+        """Creates a user with these permissions. Returns the id and the secret of its key."""
+        self.iam.create_user(UserName=name)
+        self.iam.put_user_policy(UserName=name, PolicyName="p", PolicyDocument=policy(*statements))
+        key = self.iam.create_access_key(UserName=name)["AccessKey"]
+        return key["AccessKeyId"], key["SecretAccessKey"]
 
     def repository(self, files: Mapping[str, str] | None = None, **settings: Any) -> str:
         """The name of a new repository. With `files`, it has a commit on main."""
@@ -94,10 +82,6 @@ class Cloud:
         found: list[E] = self.loop.call(self.system.events, kind)
         return found
 
-    def until(self, check: Callable[[], T], what: str) -> T:
-        found: T = self.loop.call(eventually, lambda: asyncio.to_thread(check), what, 60.0)
-        return found
-
 
 def _changes(files: Mapping[str, str | None]) -> Json:
     return {
@@ -106,33 +90,10 @@ def _changes(files: Mapping[str, str | None]) -> Json:
     }
 
 
-@contextlib.asynccontextmanager
-async def _running(data_dir: Path, *others: Capability) -> AsyncIterator[System]:
-    logs.to_terminal(level=logging.WARNING, everything=False)
-    credentials.bootstrap(data_dir)
-    served = (capability, identity, LAMBDA, *others)
-    catalog = Catalog(served)
-    async with open_bus("embedded:", data_dir=data_dir) as bus:
-        await bus.create_topics(catalog.topics)
-        process = Process(name="test", data_dir=data_dir, registry=catalog.registry, bus=bus)
-        wanted = [quick(each) for each in functions_of(capability)]
-        functions = asyncio.create_task(
-            runner.run_functions(process, wanted, stopping=process.stopping, topics=catalog.topics)
-        )
-        gateway = Door(process, served)
-        await gateway.open()
-        (data_dir / "gateway.json").write_text(f'{{"url": "{gateway.url}"}}')
-        try:
-            yield System(process, gateway, data_dir)
-        finally:
-            await gateway.close()
-            process.stopping.set()
-            await functions
-            await process.resources.close()
-
-
 @contextlib.contextmanager
-def running_cloud(data_dir: Path, *others: Capability) -> Iterator[Cloud]:
-    """Runs the functions of `git`. The gateway also serves the capabilities `others`."""
-    with start_blocking_portal() as loop, loop.wrap_async_context_manager(_running(data_dir, *others)) as system:
-        yield Cloud(system, loop, Account(system.url, credentials.token(credentials.bootstrap(data_dir))))
+def running_cloud(kind: type[C], data_dir: Path, *others: Capability) -> Iterator[C]:
+    """Runs Git, IAM, Lambda and the capabilities `others`."""
+    running = running_system(data_dir, identity, capability, LAMBDA, *others)
+    with start_blocking_portal() as loop, loop.wrap_async_context_manager(running) as system:
+        system_file.write(data_dir, system_file.System(pid=os.getpid(), bus_url="embedded:", gateway_url=system.url))
+        yield kind(system, loop, Account(system.url, credentials.token(credentials.bootstrap(data_dir))), 0)

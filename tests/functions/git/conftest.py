@@ -1,12 +1,13 @@
-"""A bus, the real git and a served repository for the Git room's tests."""
+"""A bus, the real git and a served repository for the tests of Git."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
 from tests.functions.git import local_server
+from tests.functions.git.cloud import HANDLERS, Cloud, running_cloud
 from tests.functions.git.git_client import Git
 
 from sixfold.bus import open_bus
@@ -55,3 +56,9 @@ async def folder(git: Git, url: str, web: Path) -> Path:
 async def url(data_dir: Path, bus: Bus) -> AsyncIterator[str]:
     async with local_server.serving(data_dir, bus) as found:
         yield f"{found}/git"
+
+
+@pytest.fixture(scope="module")
+def cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cloud]:
+    with running_cloud(Cloud, tmp_path_factory.mktemp("cloud") / "data", HANDLERS) as running:
+        yield running

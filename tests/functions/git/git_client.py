@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import json
 import os
 import sys
 from dataclasses import dataclass
@@ -83,3 +84,11 @@ class Git:
 
     async def head(self, folder: Path) -> str:
         return (await self("rev-parse", "HEAD", cwd=folder)).strip()
+
+
+def git_of(url: str, home: Path, access_key: str, secret: str) -> Git:
+    """The git of a user, with the helper that `sixfold git login` sets up for the gateway at `url`."""
+    (home / "credentials").mkdir(parents=True)
+    (home / "gateway.json").write_text(json.dumps({"url": url}))
+    (home / "credentials" / f"{access_key}.token").write_text(secret)
+    return Git(home, home, helper=True, access_key=access_key)

@@ -1,4 +1,4 @@
-"""The gateway with the Git room alone: in this process, or as one to be killed.
+"""The gateway with the routes of Git alone: in this process, or as one to be killed.
 
 `python -m tests.functions.git.local_server DATA_DIR [stuck]` prints its URL and runs until it is killed. With `stuck` a
 publish never ends, so it can be killed between the move of a ref and its event.
@@ -21,6 +21,7 @@ from tests.support.waiting import eventually
 
 from sixfold.bus import open_bus, reader
 from sixfold.bus.base import Bus, TopicPartition, TopicSpec
+from sixfold.capability import Capability
 from sixfold.files import credentials
 from sixfold.gateway.app import create_app
 from sixfold.process import Process
@@ -40,24 +41,30 @@ async def stuck(records: object) -> None:
 
 
 @contextlib.asynccontextmanager
+async def gateway(process: Process, served: Capability) -> AsyncIterator[str]:
+    """The URL of a gateway with one capability, while it runs in this process."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        (process.data_dir / "gateway.json").write_text(f'{{"url": "{url}"}}')
+        app = create_app(process, [served], url)
+        server = uvicorn.Server(uvicorn.Config(app, log_level="warning", timeout_graceful_shutdown=5))
+        task = asyncio.create_task(server.serve([listener]))
+        try:
+            await eventually(lambda: server.started, "the gateway serves")
+            yield url
+        finally:
+            server.should_exit = True
+            await task
+
+
+@contextlib.asynccontextmanager
 async def serving(data_dir: Path, bus: Bus, *, settings: GitSettings | None = None) -> AsyncIterator[str]:
-    """The gateway's URL while it runs in this process."""
-    listener = socket.create_server(("127.0.0.1", 0))
-    url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+    """The URL of a gateway for Git."""
     process = Process(name="gateway", data_dir=data_dir, registry=TypeRegistry([GitPushed, GitCatalogChanged]), bus=bus)
     credentials.bootstrap(data_dir)
-    (data_dir / "gateway.json").write_text(f'{{"url": "{url}"}}')
     with mock.patch.object(routes, "GitSettings", return_value=settings or GitSettings()):
-        app = create_app(process, [capability], url)
-    server = uvicorn.Server(uvicorn.Config(app, log_level="warning", timeout_graceful_shutdown=5))
-    task = asyncio.create_task(server.serve([listener]))
-    try:
-        await eventually(lambda: server.started, "the gateway serves")
-        yield url
-    finally:
-        server.should_exit = True
-        await task
-        listener.close()
+        async with gateway(process, capability) as url:
+            yield url
 
 
 async def pushed(bus: Bus) -> list[tuple[str, GitPushed]]:

@@ -7,16 +7,12 @@ import json
 import os
 import subprocess
 import sys
-import time
 from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 from typing import Any
 
-import botocore.auth
-import botocore.awsrequest
-import botocore.credentials
 import pytest
-from tests.functions.git.git_client import Git, GitFailedError
+from tests.functions.git.git_client import Git, GitFailedError, git_of
 from tests.functions.iam import principals
 from tests.functions.kms.local_system import System, running_system
 from tests.support import buses
@@ -41,17 +37,15 @@ def allow(*actions: str, **more: Any) -> dict[str, Any]:
     return {"Effect": "Allow", "Action": [f"codecommit:{each}" for each in actions], "Resource": ARN, **more}
 
 
-def git_of(system: System, home: Path, key: Mapping[str, Any]) -> Git:
-    """The real git with the helper that `sixfold git login` sets up."""
-    (home / "credentials").mkdir(parents=True)
-    (home / "gateway.json").write_text(json.dumps({"url": system.url}))
-    (home / "credentials" / f"{key['AccessKeyId']}.token").write_text(key["SecretAccessKey"])
-    return Git(home, home, helper=True, access_key=key["AccessKeyId"])
+async def new_user(system: System, home: Path, *statements: Mapping[str, Any]) -> Git:
+    """The git of a new user, who has the name of the folder `home`."""
+    key = await principals.user(system, home.name, *statements)
+    return git_of(system.url, home, key["AccessKeyId"], key["SecretAccessKey"])
 
 
 async def test_a_user_pulls_and_pushes_what_policies_allow(system: System, tmp_path: Path) -> None:
     url = f"{system.url}/git/web"
-    ann = git_of(system, tmp_path / "ann", await principals.user(system, "ann", allow("GitPull", "GitPush")))
+    ann = await new_user(system, tmp_path / "ann", allow("GitPull", "GitPush"))
     folder = await ann.working_copy("work", url)
     await ann("push", "--quiet", "origin", "main", "main:topic", cwd=folder)
     assert {event.pusher for event in await system.events(GitPushed)} == {"user:ann"}
@@ -61,14 +55,12 @@ async def test_a_user_pulls_and_pushes_what_policies_allow(system: System, tmp_p
     with pytest.raises(GitFailedError, match="non-fast-forward"):
         await ann("push", "--force", "origin", "main", cwd=folder)
 
-    ben = git_of(system, tmp_path / "ben", await principals.user(system, "ben", allow("GitPull")))
+    ben = await new_user(system, tmp_path / "ben", allow("GitPull"))
     await ben("clone", "--quiet", url, "copy")
     with pytest.raises(GitFailedError, match="403"):
         await ben("push", "origin", "main:other", cwd=ben.home / "copy")
 
-    eve = git_of(
-        system, tmp_path / "eve", await principals.user(system, "eve", allow("GitPull", "GitPush", Condition=MAIN))
-    )
+    eve = await new_user(system, tmp_path / "eve", allow("GitPull", "GitPush", Condition=MAIN))
     with pytest.raises(GitFailedError, match="403"):
         await eve("clone", url, "copy")  # its condition is about refs, which a clone does not name
     again = await eve.working_copy("work", url)
@@ -82,18 +74,13 @@ async def test_a_user_pulls_and_pushes_what_policies_allow(system: System, tmp_p
 
 async def test_git_login_sets_git_up_for_a_gateway(system: System, tmp_path: Path) -> None:
     key = await principals.user(system, "ann", allow("GitPull", "GitPush"))
-    environment = {
-        "PATH": os.environ["PATH"],
-        "HOME": str(tmp_path),
-        "AWS_ACCESS_KEY_ID": key["AccessKeyId"],
-        "AWS_SECRET_ACCESS_KEY": key["SecretAccessKey"],
-    }
+    plain = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "GIT_TERMINAL_PROMPT": "0"}
+    environment = {**plain, "AWS_ACCESS_KEY_ID": key["AccessKeyId"], "AWS_SECRET_ACCESS_KEY": key["SecretAccessKey"]}
     words = [sys.executable, "-m", "sixfold", "git", "login", system.url, "--json"]
     done = await asyncio.to_thread(subprocess.run, words, env=environment, capture_output=True, check=True)
     told = json.loads(done.stdout)
     assert os.stat(told["secret_file"]).st_mode & 0o777 == 0o600
     clone = ["git", "clone", "--quiet", f"{system.url}/git/web", str(tmp_path / "copy")]
-    plain = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "GIT_TERMINAL_PROMPT": "0"}
     await asyncio.to_thread(subprocess.run, clone, env=plain, capture_output=True, check=True)
 
 
@@ -112,18 +99,3 @@ async def test_a_password_is_good_for_its_repository_and_a_quarter_of_an_hour(sy
         assert (await status("web"), await status("other")) == (200, 401)
         system.clock.ahead_s = 901
         assert await status("web") == 401
-
-
-async def test_git_pushes_with_an_access_key_that_awss_own_helper_signs_with(system: System, tmp_path: Path) -> None:
-    key = await principals.user(system, "ann", allow("GitPull", "GitPush"))
-    host = system.url.removeprefix("http://")
-    request = botocore.awsrequest.AWSRequest("GIT", f"{system.url}/v1/repos/web")
-    request.context["timestamp"] = time.strftime("%Y%m%dT%H%M%S", time.gmtime(system.clock.now()))
-    who = botocore.credentials.Credentials(key["AccessKeyId"], key["SecretAccessKey"])
-    signer = botocore.auth.SigV4Auth(who, "codecommit", "us-east-1")
-    text = signer.string_to_sign(request, f"GIT\n/v1/repos/web\n\nhost:{host.partition(':')[0]}\n\nhost\n")
-    password = f"{request.context['timestamp']}Z{signer.signature(text, request)}"
-    git = Git(tmp_path, tmp_path, helper=True)
-    folder = await git.working_copy("work", f"http://{who.access_key}:{password}@{host}/v1/repos/web")
-    await git("push", "--quiet", "origin", "main", cwd=folder)
-    assert {event.pusher for event in await system.events(GitPushed)} == {"user:ann"}

@@ -1,12 +1,10 @@
-"""CodeCommit's API where AWS's recorded answers are silent: permissions, refusals, conflicts, pages and triggers."""
+"""CodeCommit's API where AWS's recorded answers are silent: permissions, refusals, conflicts and triggers."""
 
 from __future__ import annotations
 
-import base64
 import functools
 import json
 import os
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -14,20 +12,17 @@ import pytest
 from botocore import xform_name
 from botocore.model import ListShape, Shape, StructureShape
 from tests.clients import aws_cli
-from tests.clients.cases import REGION
-from tests.functions.git.cloud import Cloud, Json, refusal, running_cloud, unique
-from tests.support import lambda_handlers
+from tests.functions.deploy.cloud import Json, refusal, unique
+from tests.functions.git.cloud import Cloud
 from tests.support.pages import ROOT, Page
 from tests.support.waiting import collect
 
-from sixfold.aws_lambda import lambda_function
 from sixfold.bus.base import TopicPartition, TopicSpec
-from sixfold.capability import Capability
 from sixfold.gateway.aws import service as models
 from sixfold_events.types.aws_lambda import FunctionInvocationRequested
 from sixfold_events.types.git import GitPushed
 from sixfold_events.types.iam import IamCallRecorded
-from sixfold_functions.git import catalog, client, merge
+from sixfold_functions.git import catalog, client
 from sixfold_functions.git.api import service
 from sixfold_functions.git.review import approval_rules
 
@@ -36,38 +31,27 @@ MODEL = models.service("codecommit")
 SNS, LAMBDA = "arn:aws:sns:local:000000000000:", "arn:aws:lambda:local:000000000000:function:"
 TRIGGER = {"name": "t", "destinationArn": f"{SNS}a", "events": ["all"]}
 SIDES = {"destinationCommitSpecifier": "main", "sourceCommitSpecifier": "feature"}
-LINES = {"conflictDetailLevel": "LINE_LEVEL"}
+THEIRS = {"conflictResolutionStrategy": "ACCEPT_SOURCE"}
+BASE, NEW = {"replacementType": "KEEP_BASE"}, {"replacementType": "USE_NEW_CONTENT"}
+BAD_DESTINATION = "InvalidRepositoryTriggerDestinationArn"
 TEXT = "1\n2\n3\n4\n5\n6\n7\n8\n9\n"
-
-handler = lambda_function(lambda_handlers.given, name="handler")
-
-
-@pytest.fixture(scope="module")
-def cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cloud]:
-    handlers = Capability(name="handlers", summary="A Lambda handler", functions=(__name__,))
-    with running_cloud(tmp_path_factory.mktemp("api") / "data", handlers) as running:
-        yield running
-
-
-def diverged(cloud: Cloud, base: dict[str, str], main: Json, feature: Json) -> str:
-    name = cloud.repository(base)
-    cloud.commit(name, "feature", feature, start=cloud.tip(name))
-    cloud.commit(name, "main", main)
-    return name
+MAIN = {"text": "0\n1\nM\n3\n4\n5\n6\n7\n8\n9\n", "clean": f"M\n{TEXT}", "kind/a": "a", "bin": "\0M"}
+FEATURE = {"text": "1\nF\n3\n4\n5\n6\n7\nf\n9\n", "clean": f"{TEXT}F\n", "gone": "F", "kind": "F", "bin": "\0F"}
+ENTRIES = [
+    {"filePath": "text", **NEW, "content": "new"},
+    {"filePath": "gone", **BASE},
+    {"filePath": "kind", "replacementType": "KEEP_SOURCE"},
+]
 
 
 @pytest.fixture(scope="module")
 def shop(cloud: Cloud) -> str:
     """A repository whose branches stay as they are. They conflict in four ways, and both change `clean` in other lines."""
     moved = "".join(f"line {each}\n" for each in range(20))
-    return diverged(
-        cloud,
-        {"text": TEXT, "clean": TEXT, "gone": "base", "docs/a": "a", "old": moved},
-        {"text": "0\n1\nM\n3\n4\n5\n6\n7\n8\n9\n", "clean": f"M\n{TEXT}", "gone": None, "kind/a": "a", "bin": "\0M"}
-        | {"old": None, "new": moved},
-        {"text": "1\nF\n3\n4\n5\n6\n7\nf\n9\n", "clean": f"{TEXT}F\n", "gone": "F", "kind": "F", "bin": "\0F"}
-        | {"old": f"{moved}F\n"},
-    )
+    name = cloud.repository({"text": TEXT, "clean": TEXT, "gone": "base", "docs/a": "a", "old": moved})
+    cloud.commit(name, "feature", {**FEATURE, "old": f"{moved}F\n"}, start=cloud.tip(name))
+    cloud.commit(name, "main", {**MAIN, "gone": None, "old": None, "new": moved})
+    return name
 
 
 def files_of(cloud: Cloud, name: str, commit: str) -> dict[str, str]:
@@ -92,10 +76,9 @@ def example(shape: Shape, name: str, values: Json) -> Any:
     return {"a": "b"} if shape.type_name == "map" else next(iter(getattr(shape, "enum", ())), "a")
 
 
-def test_every_operation_exists_and_refuses_with_codes_of_the_model(cloud: Cloud, shop: str) -> None:
-    """A valid call by a caller without permissions is denied. A call without a required member is told which."""
+def test_every_operation_exists_and_is_denied_to_a_caller_without_permissions(cloud: Cloud, shop: str) -> None:
     assert set(service.OPERATIONS) == set(MODEL.operation_names)
-    nobody, careless = cloud.caller(), cloud.account.client("codecommit", "", REGION, True)
+    nobody = cloud.caller()
     tip, feature = cloud.tip(shop), cloud.tip(shop, "feature")
     pull = cloud.api.create_pull_request(title="t", targets=[{"repositoryName": shop, "sourceReference": "feature"}])
     comment = cloud.api.post_comment_for_compared_commit(repositoryName=shop, afterCommitId=tip, content="c")
@@ -110,19 +93,10 @@ def test_every_operation_exists_and_refuses_with_codes_of_the_model(cloud: Cloud
         "reactionValue": ":thumbsup:",
         "resourceArn": f"arn:aws:codecommit:local:000000000000:{shop}",
     }
-    wrong = []
-    for operation in map(MODEL.operation_model, MODEL.operation_names):
-        given, method = example(operation.input_shape, "", values), xform_name(operation.name)
-        code, message = refusal(getattr(nobody, method), **given)
-        if code != "AccessDeniedException" or f"perform: codecommit:{operation.name} on" not in message:
-            wrong.append((operation.name, code, message))
-        for member in given:
-            code, message = refusal(
-                getattr(careless, method), **{each: given[each] for each in given if each != member}
-            )
-            if code not in MODEL.shape_names or member not in message:
-                wrong.append((operation.name, code, message))
-    assert wrong == []
+    for name in MODEL.operation_names:
+        given = example(MODEL.operation_model(name).input_shape, "", values)
+        code, message = refusal(getattr(nobody, xform_name(name)), **given)
+        assert (code, f"perform: codecommit:{name} on" in message) == ("AccessDeniedException", True), name
 
 
 def test_the_documented_policy_changes_its_branches_and_no_others(cloud: Cloud) -> None:
@@ -147,9 +121,8 @@ def test_the_documented_policy_changes_its_branches_and_no_others(cloud: Cloud) 
     ):
         assert refusal(call, **given)[0] == "AccessDeniedException", given
     api.delete_branch(**it, branchName="feature/a")
-    assert [each.pusher.split(":")[0] for each in cloud.events(GitPushed) if each.repository == name][1:] == [
-        "role"
-    ] * 3
+    pushers = [each.pusher.split(":")[0] for each in cloud.events(GitPushed) if each.repository == name]
+    assert pushers == ["operator", "role", "role", "role"]
     calls = [each for each in cloud.events(IamCallRecorded) if name in each.parameters.values()]
     assert sorted(each.error_code for each in calls if each.action == "PutFile") == ["", *["AccessDeniedException"] * 2]
     assert "secret" not in repr(calls)
@@ -162,20 +135,14 @@ def test_the_documented_policy_changes_its_branches_and_no_others(cloud: Cloud) 
 def test_settings_follow_a_rename_and_go_with_the_repository(cloud: Cloud) -> None:
     """Tags decide conditions, so creating a repository is not enough to choose them. An archived one takes no commit."""
     first, name = cloud.repository({"a": "a"}, tags={"team": "a"}, repositoryDescription="One"), unique("renamed")
-    tagged = {
-        "Action": "codecommit:Get*",
-        "Resource": "*",
-        "Condition": {"StringEquals": {"aws:ResourceTag/team": "a"}},
-    }
-    api = cloud.caller(tagged, {"Action": "codecommit:CreateRepository", "Resource": "*"})
+    tagged = {"StringEquals": {"aws:ResourceTag/team": "a"}}
+    read = {"Action": "codecommit:Get*", "Resource": "*", "Condition": tagged}
+    api = cloud.caller(read, {"Action": "codecommit:CreateRepository", "Resource": "*"})
     assert "codecommit:TagResource" in refusal(api.create_repository, repositoryName=name, tags={"team": "a"})[1]
     cloud.api.update_repository_name(oldName=first, newName=name)
     cloud.api.update_repository_description(repositoryName=name, repositoryDescription="Two")
     found = api.get_repository(repositoryName=name)["repositoryMetadata"]
     assert (found["repositoryDescription"], found["defaultBranch"]) == ("Two", "main")
-    for order, index in (("ascending", -1), ("descending", 0)):
-        listed = cloud.api.list_repositories(sortBy="lastModifiedDate", order=order)["repositories"]
-        assert listed[index] == {"repositoryName": name, "repositoryId": found["repositoryId"]}
     process = cloud.system.process
     cloud.loop.call(catalog.STORE.write, process, (catalog.REPOSITORY, found["repositoryId"], {"archived": True}))
     assert "archived" in refusal(cloud.commit, repository=name, branch="main", files={"b": "b"})[1]
@@ -188,15 +155,18 @@ def test_a_repository_for_fast_forwards_only_keeps_its_branches(cloud: Cloud) ->
     """As it does in a push. The first branch becomes the default one."""
     it, create = {"repositoryName": unique("kept")}, client.open_repositories(cloud.system.process).create
     cloud.loop.call(functools.partial(create, *it.values(), fast_forward_only=True))
-    cloud.api.create_branch(
-        **it, branchName="a", commitId=cloud.api.put_file(**it, branchName="trunk", **put("a"))["commitId"]
-    )
+    first = cloud.api.put_file(**it, branchName="trunk", **put("a"))["commitId"]
+    cloud.api.create_branch(**it, branchName="a", commitId=first)
     assert "--fast-forward-only" in refusal(cloud.api.delete_branch, **it, branchName="a")[1]
     assert cloud.api.get_repository(**it)["repositoryMetadata"]["defaultBranch"] == "trunk"
 
 
 def put(path: str, **more: Any) -> Json:
     return {"filePath": path, "fileContent": "x", **more}
+
+
+def trigger_to(arn: str) -> Json:
+    return {"triggers": [{**TRIGGER, "destinationArn": arn}]}
 
 
 def resolving(*entries: Json) -> Json:
@@ -221,11 +191,7 @@ def resolving(*entries: Json) -> Json:
         ("CreateCommit", {"putFiles": [{"filePath": "a"}]}, "SourceFileOrContentRequired"),
         ("CreateCommit", {"putFiles": [put("a"), put("/a")]}, "PutFileEntryConflict"),
         ("CreateCommit", {"putFiles": [put("text")], "deleteFiles": [{"filePath": "text"}]}, "SamePathRequest"),
-        (
-            "CreateCommit",
-            {"putFiles": [put("a", sourceFile={"filePath": "text"})]},
-            "FileContentAndSourceFileSpecified",
-        ),
+        ("CreateCommit", {"putFiles": [put("a", sourceFile={"filePath": "b"})]}, "FileContentAndSourceFileSpecified"),
         ("CreateCommit", {"deleteFiles": [{"filePath": "docs"}]}, "FileDoesNotExist"),
         ("CreateBranch", {}, "BranchNameExists"),
         ("CreateBranch", {"branchName": "main/a"}, "BranchNameExists"),
@@ -238,33 +204,20 @@ def resolving(*entries: Json) -> Json:
         ("GetFolder", {"folderPath": "text"}, "FolderDoesNotExist"),
         ("GetDifferences", {"afterCommitSpecifier": "main", "afterPath": "none"}, "PathDoesNotExist"),
         ("ListFileCommitHistory", {"filePath": "text", "nextToken": "é+²"}, "InvalidContinuationToken"),
-        ("MergeBranchesBySquash", resolving({"replacementType": "KEEP_BASE"}), "ManualMergeRequired"),
-        ("MergeBranchesBySquash", resolving({"replacementType": "USE_NEW_CONTENT"}), "ReplacementContentRequired"),
-        (
-            "MergeBranchesBySquash",
-            resolving(*[{"replacementType": "KEEP_BASE"}] * 2),
-            "MultipleConflictResolutionEntries",
-        ),
-        (
-            "MergeBranchesByThreeWay",
-            resolving({"filePath": ".git/a", "replacementType": "USE_NEW_CONTENT", "content": "a"})
-            | {"conflictResolutionStrategy": "ACCEPT_SOURCE"},
-            "InvalidPath",
-        ),
+        ("MergeBranchesBySquash", resolving(BASE), "ManualMergeRequired"),
+        ("MergeBranchesBySquash", resolving(NEW), "ReplacementContentRequired"),
+        ("MergeBranchesBySquash", resolving(BASE, BASE), "MultipleConflictResolutionEntries"),
+        ("MergeBranchesByThreeWay", resolving({**NEW, "filePath": ".git/a", "content": "a"}) | THEIRS, "InvalidPath"),
+        ("DescribeMergeConflicts", {"mergeOption": "SQUASH_MERGE", "filePath": "none"}, "FileDoesNotExist"),
         ("CreateUnreferencedMergeCommit", {"mergeOption": "FAST_FORWARD_MERGE"}, "InvalidMergeOption"),
         ("CreateRepository", {"repositoryName": "a.git"}, "InvalidRepositoryName"),
         ("CreateRepository", {"tags": {"aws:a": "b"}}, "InvalidSystemTagUsage"),
         ("CreateRepository", {"kmsKeyId": "alias/a"}, "EncryptionKeyInvalidUsage"),
         ("UpdateRepositoryEncryptionKey", {"kmsKeyId": "alias/a"}, "EncryptionKeyInvalidUsage"),
         ("PutRepositoryTriggers", {"triggers": [TRIGGER] * 2}, "InvalidRepositoryTriggerName"),
-        *(
-            (
-                "PutRepositoryTriggers",
-                {"triggers": [{**TRIGGER, "destinationArn": arn}]},
-                "InvalidRepositoryTriggerDestinationArn",
-            )
-            for arn in (f"{SNS}git.pushed", f"{LAMBDA}git.triggers", "arn:aws:sns:local:111111111111:a")
-        ),
+        ("PutRepositoryTriggers", trigger_to(f"{SNS}git.pushed"), BAD_DESTINATION),
+        ("PutRepositoryTriggers", trigger_to(f"{LAMBDA}git.triggers"), BAD_DESTINATION),
+        ("PutRepositoryTriggers", trigger_to("arn:aws:sns:local:111111111111:a"), BAD_DESTINATION),
     ],
     ids=lambda value: str(value)[:50],
 )
@@ -311,89 +264,18 @@ def test_a_commit_moves_copies_and_deletes_files_as_git_would(cloud: Cloud) -> N
     assert refusal(cloud.api.get_file, repositoryName=name, filePath="zeros")[0] == "FileTooLargeException"
 
 
-def test_differences_and_history_come_in_pages(cloud: Cloud, shop: str) -> None:
-    """A commit between two pages of the history shifts nothing."""
-    between = {"repositoryName": shop, "beforeCommitSpecifier": "feature", "afterCommitSpecifier": "main"}
-    pages = cloud.api.get_paginator("get_differences").paginate(**between, PaginationConfig={"PageSize": 3})
-    changes = pages.search("differences[].join(' ', [changeType, afterBlob.path || beforeBlob.path])")
-    assert list(changes) == ["M bin", "M clean", "D gone", "D kind", "A kind/a", "A new", "D old", "M text"]
-    [renamed] = cloud.api.get_differences(**between, beforePath="old", afterPath="new")["differences"]
-    assert (renamed["beforeBlob"]["path"], renamed["afterBlob"]["path"], renamed["changeType"]) == ("old", "new", "M")
-    [text] = cloud.api.get_differences(**between, afterPath="text")["differences"]
-    blobs = {f"{side}BlobId": text[f"{side}Blob"]["blobId"] for side in ("before", "after")}
-    first = cloud.api.get_blob_differences(repositoryName=shop, **blobs, contextLines=0, MaxResults=2)
-    rest = cloud.api.get_blob_differences(repositoryName=shop, **blobs, contextLines=0, NextToken=first["NextToken"])
-    assert [hunk["changes"] for hunk in rest["hunks"]] == [
-        [
-            {"type": "DELETE", "beforeLineNumber": 8, "content": "f"},
-            {"type": "ADD", "afterLineNumber": 9, "content": "8"},
-        ]
-    ]
-    name = cloud.repository({"a": "1"})
-    one, _, two = cloud.tip(name), cloud.commit(name, "main", {"b": "b"}), cloud.commit(name, "main", {"a": "2"})
-    first = cloud.api.list_file_commit_history(repositoryName=name, filePath="a", maxResults=1)
-    cloud.commit(name, "main", {"a": "3"})
-    rest = cloud.api.list_file_commit_history(repositoryName=name, filePath="a", nextToken=first["nextToken"])
-    versions = [
-        (each["commit"]["commitId"], each["revisionChildren"]) for each in first["revisionDag"] + rest["revisionDag"]
-    ]
-    assert (versions, "nextToken" in rest) == ([(two, []), (one, [two])], False)
-
-
-def test_conflicts_are_shown_by_file_and_by_hunk(cloud: Cloud, shop: str) -> None:
-    """By line, git merges `clean`, and follows the rename of `old`."""
-    it = {"repositoryName": shop, **SIDES, "mergeOption": "THREE_WAY_MERGE"}
-    by_file = cloud.api.get_merge_conflicts(**it)["conflictMetadataList"]
-    assert [each["filePath"] for each in by_file] == ["bin", "clean", "gone", "kind", "text"]
-    found = {each["filePath"]: each for each in cloud.api.get_merge_conflicts(**it, **LINES)["conflictMetadataList"]}
-    assert list(found) == ["bin", "gone", "kind", "text"]
-    assert found["bin"]["isBinaryFile"] == {"source": True, "destination": True}
-    assert found["gone"]["mergeOperations"] == {"source": "M", "destination": "D"}
-    assert found["kind"]["objectTypes"] == {"source": "FILE", "destination": "DIRECTORY"}
-    assert [(each["objectTypeConflict"], each["numberOfConflicts"]) for each in found.values()] == [
-        (False, 1),
-        (False, 1),
-        (True, 0),
-        (False, 1),
-    ]
-    first = cloud.api.describe_merge_conflicts(**it, **LINES, filePath="text", maxMergeHunks=2)
-    rest = cloud.api.describe_merge_conflicts(**it, **LINES, filePath="text", nextToken=first["nextToken"])
-    shown = [
-        (hunk["isConflict"], *((each["startLine"], base64.b64decode(each["hunkContent"])) for each in sides))
-        for hunk in first["mergeHunks"] + rest["mergeHunks"]
-        for sides in [(hunk["base"], hunk["destination"], hunk["source"])]
-    ]
-    assert shown == [
-        (False, (1, b""), (1, b"0\n"), (1, b"")),
-        (True, (2, b"2\n"), (3, b"M\n"), (2, b"F\n")),
-        (False, (8, b"8\n"), (9, b"8\n"), (8, b"f\n")),
-    ]
-    [error] = cloud.api.batch_describe_merge_conflicts(**it, filePaths=["text", "none"])["errors"]
-    assert (error["filePath"], error["exceptionName"]) == ("none", "FileDoesNotExistException")
-
-
 @pytest.mark.parametrize(
     ("given", "wanted"),
     [
+        (THEIRS, FEATURE),
         (
-            {"conflictResolutionStrategy": "ACCEPT_SOURCE"},
-            {"text": "1\nF\n3\n4\n5\n6\n7\nf\n9\n", "clean": f"{TEXT}F\n", "gone": "F", "kind": "F", "bin": "\0F"},
-        ),
-        (
-            {"conflictResolutionStrategy": "ACCEPT_DESTINATION", **LINES},
+            {"conflictResolutionStrategy": "ACCEPT_DESTINATION", "conflictDetailLevel": "LINE_LEVEL"},
             {"text": "0\n1\nM\n3\n4\n5\n6\n7\nf\n9\n", "clean": f"M\n{TEXT}F\n", "kind/a": "a", "bin": "\0M"},
         ),
         (
             {
                 "conflictResolutionStrategy": "AUTOMERGE",
-                "conflictResolution": {
-                    "deleteFiles": [{"filePath": "bin"}],
-                    "replaceContents": [
-                        {"filePath": "text", "replacementType": "USE_NEW_CONTENT", "content": "new"},
-                        {"filePath": "gone", "replacementType": "KEEP_BASE"},
-                        {"filePath": "kind", "replacementType": "KEEP_SOURCE"},
-                    ],
-                },
+                "conflictResolution": {"deleteFiles": [{"filePath": "bin"}], "replaceContents": ENTRIES},
             },
             {"text": "new", "clean": f"M\n{TEXT}F\n", "gone": "base", "kind": "F"},
         ),
@@ -408,41 +290,18 @@ def test_conflicts_are_resolved_by_a_strategy_or_by_entries(given: Json, wanted:
     assert found == {**wanted, "docs/a": "a"}
 
 
-def test_a_conflict_of_modes_is_resolved_by_a_mode_and_an_old_git_is_named(
-    cloud: Cloud, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Merging again makes no second commit."""
-    name = diverged(cloud, {"a": "a"}, {"run": "r"}, {"b": "b"})
-    it, parent = {"repositoryName": name, **SIDES}, cloud.tip(name, "feature")
-    file = {"filePath": "run", "fileMode": "EXECUTABLE"}
-    cloud.api.put_file(repositoryName=name, branchName="feature", parentCommitId=parent, **file, fileContent="r")
-    [found] = cloud.api.get_merge_conflicts(**it, mergeOption="SQUASH_MERGE")["conflictMetadataList"]
-    assert (found["fileModeConflict"], found["contentConflict"]) == (True, False)
-    with monkeypatch.context() as patch:
-        patch.setattr(merge, "VERSION_MIN", (99, 0))
-        assert "needs git 99.0 or later" in refusal(cloud.api.get_merge_options, **it)[1]
-    made = cloud.api.merge_branches_by_three_way(**it, conflictResolution={"setFileModes": [file]})["commitId"]
-    assert cloud.api.get_file(repositoryName=name, filePath="run")["fileMode"] == "EXECUTABLE"
-    assert cloud.api.merge_branches_by_three_way(**it)["commitId"] == made == cloud.tip(name)
-
-
 def test_triggers_deliver_their_changes_to_destinations_that_the_caller_may_use(cloud: Cloud) -> None:
     """The first commit fires one too. A test reports a topic that does not exist."""
     name, bus = cloud.repository(), cloud.system.process.require_bus()
     cloud.loop.call(bus.create_topics, [TopicSpec(name="sns.a", partitions=1)])
-    to_handler = {
-        "name": "h",
-        "destinationArn": f"{LAMBDA}handler",
-        "events": ["updateReference"],
-        "branches": ["main"],
-    }
+    to_handler = {"name": "h", "destinationArn": f"{LAMBDA}handler", "events": ["updateReference"]}
+    to_handler["branches"] = ["main"]
     it = {"repositoryName": name, "triggers": [{**TRIGGER, "customData": "note"}, to_handler]}
     allowed = [{"Action": "codecommit:*", "Resource": "*"}]
     for action, arn in (("sns:Publish", f"{SNS}a"), ("lambda:InvokeFunction", f"{LAMBDA}handler")):
         api = cloud.caller(*allowed)
-        assert all(
-            action in refusal(call, **it)[1] for call in (api.put_repository_triggers, api.test_repository_triggers)
-        )
+        for call in (api.put_repository_triggers, api.test_repository_triggers):
+            assert action in refusal(call, **it)[1]
         allowed.append({"Action": action, "Resource": arn})
     configuration = cloud.caller(*allowed).put_repository_triggers(**it)["configurationId"]
     one = cloud.api.put_file(repositoryName=name, branchName="main", **put("a"))["commitId"]
@@ -476,9 +335,8 @@ def test_triggers_deliver_their_changes_to_destinations_that_the_caller_may_use(
         "userIdentityARN": "arn:aws:iam::000000000000:root",
     }
     assert {each: record[each] for each in wanted} == wanted
-    tested = cloud.api.test_repository_triggers(
-        repositoryName=name, triggers=[{**TRIGGER, "destinationArn": f"{SNS}b"}, to_handler]
-    )
+    missing = {**TRIGGER, "destinationArn": f"{SNS}b"}
+    tested = cloud.api.test_repository_triggers(repositoryName=name, triggers=[missing, to_handler])
     assert (tested["successfulExecutions"], "sns.b" in tested["failedExecutions"][0]["failureMessage"]) == (["h"], True)
     assert sorted(each["eventName"] for each in invoked()) == ["ReferenceChanges", "TriggerEventTest"]
 

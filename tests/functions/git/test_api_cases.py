@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import concurrent.futures
 import contextlib
-import dataclasses
+import itertools
 import json
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -14,18 +13,13 @@ import pytest
 from botocore import xform_name
 from botocore.exceptions import ClientError
 from tests.clients import cases
-from tests.functions.git.cloud import Cloud, Json, policy, refusal, running_cloud, unique
-from tests.functions.git.git_client import GitFailedError
+from tests.functions.deploy.cloud import Json, refusal, unique
+from tests.functions.git.cloud import Cloud
+from tests.functions.git.git_client import GitFailedError, git_of
 
 from sixfold_events.types.git import NO_COMMIT, GitPushed
 
 FACTS = json.loads((Path(cases.__file__).parent / "aws_cases" / "codecommit.json").read_text())
-
-
-@pytest.fixture(scope="module")
-def cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cloud]:
-    with running_cloud(tmp_path_factory.mktemp("cases") / "data") as running:
-        yield running
 
 
 def fact(start: str) -> Json:
@@ -41,9 +35,7 @@ def at_once(call: Any, *calls: Json) -> tuple[list[Json], list[tuple[str, str]]]
     """The answers and the errors of calls that run at the same time."""
     with concurrent.futures.ThreadPoolExecutor(len(calls)) as pool:
         running = [pool.submit(call, **each) for each in calls]
-    errors = [
-        each.response["Error"] for each in (each.exception() for each in running) if isinstance(each, ClientError)
-    ]
+    errors = [error.response["Error"] for each in running if isinstance(error := each.exception(), ClientError)]
     return [each.result() for each in running if not each.exception()], [(e["Code"], e["Message"]) for e in errors]
 
 
@@ -60,12 +52,9 @@ def test_of_many_writes_with_one_parent_one_wins(cloud: Cloud) -> None:
     [won], errors = at_once(cloud.api.put_file, *({**same, "filePath": f"new-{each}"} for each in range(8)))
     assert errors == [told(fact("of many writes"))] * 7
     assert len(cloud.api.get_folder(repositoryName=name, folderPath="/")["files"]) == 2
-    assert [
-        (each.ref, each.old, each.new, each.pusher) for each in cloud.events(GitPushed) if each.repository == name
-    ] == [
-        ("refs/heads/main", NO_COMMIT, same["parentCommitId"], "operator:bootstrap"),
-        ("refs/heads/main", same["parentCommitId"], won["commitId"], "operator:bootstrap"),
-    ]
+    moves = [(each.ref, each.old, each.new, each.pusher) for each in cloud.events(GitPushed) if each.repository == name]
+    commits = (NO_COMMIT, same["parentCommitId"], won["commitId"])
+    assert moves == [("refs/heads/main", *each, "operator:bootstrap") for each in itertools.pairwise(commits)]
 
 
 def test_of_two_fast_forwards_into_one_branch_one_wins(cloud: Cloud) -> None:
@@ -87,6 +76,7 @@ def test_empty_texts_are_invalid_and_not_missing(cloud: Cloud) -> None:
     api, name = cloud.account.client("codecommit", "", cases.REGION, True), cloud.repository({"a": "a"})
     given = {"repositoryName": name, "branchName": "", "parentCommitId": cloud.tip(name)}
     assert refusal(api.delete_file, **given, filePath="a") == told(fact("an empty branch name"))
+    assert refusal(api.get_file, repositoryName=name)[0] == "PathRequiredException"
     cloud.commit(name, "b", {"b": "b"}, start=cloud.tip(name))
     made = api.create_pull_request(title="t", targets=[{"repositoryName": name, "sourceReference": "b"}])["pullRequest"]
     case = fact("an approval rule with empty content")
@@ -128,12 +118,8 @@ def test_a_policy_denies_pushes_to_one_branch_and_without_its_guard_to_all(has_g
     condition = {"StringEqualsIfExists": {"codecommit:References": "refs/heads/main"}}
     condition |= {"Null": {"codecommit:References": "false"}} if has_guard else {}
     deny = {"Effect": "Deny", "Action": "codecommit:GitPush", "Resource": "*", "Condition": condition}
-    cloud.iam.create_user(UserName=user)
-    document = policy({"Action": "codecommit:Git*", "Resource": "*"}, deny)
-    cloud.iam.put_user_policy(UserName=user, PolicyName="p", PolicyDocument=document)
-    key, folder = cloud.iam.create_access_key(UserName=user)["AccessKey"], cloud.clone(name)
-    (cloud.system.data_dir / "credentials" / f"{key['AccessKeyId']}.token").write_text(key["SecretAccessKey"])
-    git = dataclasses.replace(cloud.client, helper=True, access_key=key["AccessKeyId"])
+    key = cloud.access_key(user, {"Action": "codecommit:Git*", "Resource": "*"}, deny)
+    git, folder = git_of(cloud.system.url, cloud.home / user, *key), cloud.clone(name)
     cloud.loop.call(cloud.client.commit, folder, "b", "b")
     for branch in ("main", "feature"):
         lands = has_guard and branch == "feature"

@@ -27,6 +27,7 @@ def test_a_repository_is_made_once_and_listed(sixfold: Sixfold) -> None:
     place = {"name": "web", "clone_url": f"{URL}/git/web"}
     assert sixfold.json("git", "create", "web")["clone_url"] == place["clone_url"]
     assert "already exists" in sixfold.bad("git", "create", "web", code=2)
+    assert "is not a valid repository name" in sixfold.bad("git", "create", "../web", code=2)
     assert sixfold.json("git", "list") == [{**place, "refs": {}}]
     assert "(empty)" in sixfold.good("git", "list")
     assert sixfold.json("git", "log", "web") == []
@@ -40,19 +41,6 @@ def test_a_pushed_commits_subject_is_text_and_nothing_else_at_the_operators_term
     commit = test_sizes.commit(repository, test_sizes.write(repository, "tree", b""), b"[/x]\x1b[1m")
     (repository / "refs" / "heads" / "main").write_text(f"{commit}\n")
     assert "[/x]\\u001b[1m" in sixfold.good("git", "log", "web", "main")
-
-
-def test_what_cannot_be_done_says_what_to_do(sixfold: Sixfold, tmp_path: Path) -> None:
-    assert "is not a valid repository name" in sixfold.bad("git", "create", "../web", code=2)
-    assert sixfold.json("git", "list") == []
-    for verb in ("log", "clone-url"):
-        assert "sixfold git create nope" in sixfold.bad("git", verb, "nope", code=2)
-    idle = Sixfold(tmp_path / "idle")
-    refused, made = idle.bad("git", "setup", code=2), idle.good("git", "create", "web")
-    assert "sixfold up" in refused
-    assert "no gateway is running for" in made  # it may run on another folder
-    for said in (refused, made):
-        assert "or check --data-dir" in " ".join(said.split())
 
 
 def test_git_finds_the_credential_by_what_setup_configures(sixfold: Sixfold, tmp_path: Path) -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from tests.functions.git import local_server
 from tests.functions.git.git_client import Git, GitFailedError
+from tests.functions.git.test_sizes import commit, entry, write
 
 from sixfold.bus.base import Bus
 from sixfold_events.types.git import NO_COMMIT
@@ -21,42 +22,17 @@ async def moves(bus: Bus) -> list[tuple[str, str, str]]:
     return [(event.ref, event.old, event.new) for _, event in await local_server.pushed(bus)]
 
 
-async def test_a_clone_gives_back_what_was_pushed(
-    git: Git, url: str, folder: Path, bus: Bus, repositories: GitRepositories
+async def test_a_clone_can_be_shallow_and_the_log_begins_with_the_newest_commit(
+    git: Git, url: str, folder: Path, repositories: GitRepositories
 ) -> None:
-    """With the credential helper."""
+    """With the operator's credential helper."""
     git = dataclasses.replace(git, helper=True)
-    head = await git.commit(folder, "src/app.py", "print('hello')\n")
+    first, head = await git.head(folder), await git.commit(folder, "file", "1")
     await git("push", "origin", "main", cwd=folder)
-    await git("clone", "--quiet", f"{url}/web", "copy")
-    assert (git.home / "copy" / "src" / "app.py").read_text() == "print('hello')\n"
-    assert repositories.refs("web") == {"refs/heads/main": head}
-    assert repositories.file("web", head, "src/app.py") == b"print('hello')\n"
-    assert repositories.log("web")[0].commit == head
-    await git("push", "origin", "main", cwd=folder)  # changes nothing, so it is no event
-    ((_, event),) = await local_server.pushed(bus)
-    assert (event.repository, event.ref, event.old, event.new) == ("web", "refs/heads/main", NO_COMMIT, head)
-    assert event.pusher == "operator:bootstrap"
-
-
-@pytest.mark.parametrize("version", ["0", "1", "2"])
-async def test_every_version_of_the_protocol_is_spoken(git: Git, url: str, folder: Path, version: str) -> None:
-    for number in range(5):
-        await git.commit(folder, "file", f"{number}\n")
-    chosen = ("-c", f"protocol.version={version}")
-    await git(*chosen, "push", "--quiet", "origin", "main", cwd=folder)
-    trace = await git(*chosen, "clone", f"{url}/web.git", "copy", env={"GIT_TRACE_PACKET": "1"})
-    assert ("clone< version 2" in trace) == (version == "2")
-    await git(*chosen, "clone", "--quiet", "--depth=1", f"{url}/web", "shallow")
-    assert (await git("rev-list", "--count", "HEAD", cwd=git.home / "shallow")).strip() == "1"
-    await git(*chosen, "fetch", "--quiet", "--unshallow", cwd=git.home / "shallow")
-    assert (await git("rev-list", "--count", "HEAD", cwd=git.home / "shallow")).strip() == "6"
-    await git(*chosen, "clone", "--quiet", "--filter=blob:none", f"{url}/web", "partial")
-    assert (git.home / "partial" / "file").read_text() == "4\n"
-    head = await git.commit(folder, "file", "more\n")
-    await git(*chosen, "push", "--quiet", "origin", "main", cwd=folder)
-    await git(*chosen, "pull", "--quiet", cwd=git.home / "copy")
-    assert await git.head(git.home / "copy") == head
+    await git("clone", "--quiet", "--depth=1", "--filter=blob:none", f"{url}/web", "copy")
+    assert (git.home / "copy" / "file").read_text() == "1"
+    assert (await git("rev-list", "HEAD", cwd=git.home / "copy")).split() == [head]
+    assert [each.commit for each in repositories.log("web")] == [head, first]
 
 
 async def test_each_ref_of_a_push_is_an_event(git: Git, folder: Path, bus: Bus) -> None:
@@ -71,42 +47,20 @@ async def test_each_ref_of_a_push_is_an_event(git: Git, folder: Path, bus: Bus) 
     assert len({identifier for identifier, _ in await local_server.pushed(bus)}) == 254
 
 
-async def test_a_ref_whose_name_no_event_can_carry_is_refused(
-    git: Git, folder: Path, repositories: GitRepositories
+async def test_a_repository_for_fast_forwards_only_refuses_forced_pushes_and_deletions(
+    git: Git, url: str, bus: Bus, repositories: GitRepositories
 ) -> None:
-    with pytest.raises(GitFailedError, match="valid name of a ref, in UTF-8"):
-        await git("push", "origin", "HEAD:refs/heads/caf\udce9", cwd=folder)  # Latin-1
-    assert repositories.refs("web") == {}
-
-
-@pytest.mark.parametrize("strict", [True, False])
-async def test_forced_pushes_and_deletions_can_be_refused(
-    git: Git, url: str, bus: Bus, repositories: GitRepositories, *, strict: bool
-) -> None:
-    await repositories.create("web", fast_forward_only=strict)
+    await repositories.create("web", fast_forward_only=True)
     folder = await git.working_copy("work", f"{url}/web")
     head = await git.commit(folder, "file", "1\n")
     await git("push", "--quiet", "origin", "main", "main:other", cwd=folder)
-    await git("reset", "--quiet", "--hard", "HEAD~1", cwd=folder)
-    rewritten = await git.commit(folder, "file", "2\n")
-    if strict:
-        with pytest.raises(GitFailedError, match="non-fast-forward"):
-            await git("push", "--force", "origin", "main", cwd=folder)
-        with pytest.raises(GitFailedError, match="deletion prohibited"):
-            await git("push", "origin", ":other", cwd=folder)
-    else:
-        await git("push", "--force", "--quiet", "origin", "main", cwd=folder)
-    assert repositories.refs("web")["refs/heads/main"] == (head if strict else rewritten)
-    assert (await moves(bus))[2:] == ([] if strict else [("refs/heads/main", head, rewritten)])
+    for refspec, reason in (("+HEAD~1:main", "non-fast-forward"), (":other", "deletion prohibited")):
+        with pytest.raises(GitFailedError, match=reason):
+            await git("push", "origin", refspec, cwd=folder)
+    assert (list(repositories.refs("web").values()), len(await moves(bus))) == ([head, head], 2)
 
 
-async def test_a_push_to_a_missing_repository_is_told_how_to_make_it(git: Git, url: str) -> None:
-    folder = await git.working_copy("work", f"{url}/web")
-    with pytest.raises(GitFailedError) as failed:
-        await git("push", "origin", "main", cwd=folder)
-    words = re.sub(r"\s+(remote: )?", " ", str(failed.value))
-    assert "repository 'web' does not exist; create it with: sixfold git create web" in words
-    assert not (git.data_dir / "git" / "web.git").exists()
+async def test_a_name_that_leads_elsewhere_is_refused(git: Git, url: str) -> None:
     for name in ("..%2f..%2fetc", "%2e%2e", "-x", ".hidden", "a%00b"):
         with pytest.raises(GitFailedError):
             await git("ls-remote", f"{url}/{name}")
@@ -123,17 +77,13 @@ async def test_a_wrong_or_missing_credential_is_refused(git: Git, url: str) -> N
 
 
 async def test_of_concurrent_pushes_to_a_branch_one_succeeds(
-    git: Git, url: str, folder: Path, bus: Bus, repositories: GitRepositories
+    git: Git, folder: Path, bus: Bus, repositories: GitRepositories
 ) -> None:
     await git("push", "--quiet", "origin", "main", cwd=folder)
-    base, heads = await git.head(folder), []
-    copies = [git.home / f"copy{number}" for number in range(6)]
-    for copy in copies:
-        await git("clone", "--quiet", f"{url}/web", copy.name)
-        heads.append(await git.commit(copy, copy.name, "x\n"))
-    results = await asyncio.gather(
-        *(git("push", "origin", "main", cwd=copy) for copy in copies), return_exceptions=True
-    )
+    base = await git.head(folder)
+    heads = [(await git("commit-tree", "-p", base, "-m", each, "HEAD^{tree}", cwd=folder)).strip() for each in "123456"]
+    pushes = [git("push", "origin", f"{head}:main", cwd=folder) for head in heads]
+    results = await asyncio.gather(*pushes, return_exceptions=True)
     (winner,) = [head for head, result in zip(heads, results, strict=True) if isinstance(result, str)]
     assert repositories.refs("web") == {"refs/heads/main": winner}
     assert (await moves(bus))[1:] == [("refs/heads/main", base, winner)]
@@ -151,12 +101,10 @@ async def test_concurrent_pushes_to_many_branches_all_succeed(git: Git, folder: 
 
 async def test_a_broken_object_is_refused(git: Git, folder: Path, repositories: GitRepositories) -> None:
     """A tree with a path that git refuses to check out."""
-    blob = (await git("hash-object", "-w", "README.md", cwd=folder)).strip()
-    (folder / "entry").write_bytes(b"100644 .git\0" + bytes.fromhex(blob))
-    tree = (await git("hash-object", "-w", "-t", "tree", "--literally", "entry", cwd=folder)).strip()
-    commit = (await git("commit-tree", tree, "-m", "evil", cwd=folder)).strip()
+    local = folder / ".git"
+    evil = commit(local, write(local, "tree", entry(b".git", b"100644", write(local, "blob", b""))))
     with pytest.raises(GitFailedError, match=r"hasDotgit|fsck|unpacker error"):
-        await git("push", "origin", f"{commit}:refs/heads/evil", cwd=folder)
+        await git("push", "origin", f"{evil}:refs/heads/evil", cwd=folder)
     assert repositories.refs("web") == {}
 
 

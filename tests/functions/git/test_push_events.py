@@ -81,9 +81,7 @@ async def test_a_killed_gateway_publishes_the_event_later(
             }
 
 
-@pytest.mark.usefixtures("web")
-async def test_the_log_may_delay_the_event(git: Git, url: str, bus: Bus, repositories: GitRepositories) -> None:
-    folder = await git.working_copy("work", f"{url}/web")
+async def test_the_log_may_delay_the_event(git: Git, folder: Path, bus: Bus, repositories: GitRepositories) -> None:
     with mock.patch.object(bus, "publish", side_effect=BusUnavailableError("the log takes nothing now")):
         with pytest.raises(GitFailedError, match=r"git\.pushed events are delayed"):
             await git("push", "origin", "main", cwd=folder)

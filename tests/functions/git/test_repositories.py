@@ -108,10 +108,8 @@ async def test_a_large_push_is_repacked_without_losing_an_object_and_blocks_nobo
         head = await git.commit(folder, "large", random.Random(3).randbytes(100_000))
         await git("push", "origin", "main", cwd=folder)
         await eventually((web / "packed-refs").exists, "the repack has reached its last step")
-        assert (len(glob.glob(f"{web}/objects/pack/*.bitmap")), (web / "objects/info/commit-graph").exists()) == (
-            1,
-            True,
-        )
+        assert len(glob.glob(f"{web}/objects/pack/*.bitmap")) == 1
+        assert (web / "objects/info/commit-graph").exists()
         assert [file for file in leftovers if file.exists()] == []
         await repositories.run("web", "cat-file", "-e", unreachable)
         async with folder_lock.held(web / "objects", exclusive=True, timeout_s=100) as as_a_repack:
@@ -173,9 +171,8 @@ async def test_submodules_on_this_server_are_checked_out_if_they_may_be_read(
         return name in readable
 
     assert await repositories.checkout("web", head, tmp_path / "plain") == ["vendor"]
-    assert await repositories.checkout("web", head, tmp_path / "whole", shared=False, submodules=may_read) == [
-        "vendor/far"
-    ]
+    empty = await repositories.checkout("web", head, tmp_path / "whole", shared=False, submodules=may_read)
+    assert empty == ["vendor/far"]
     assert (tmp_path / "whole" / "vendor" / "icons" / ".gitmodules").exists()
     readable.remove("icons")
     with pytest.raises(SubmoduleError, match="repository 'icons' may not be read"):

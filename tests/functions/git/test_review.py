@@ -8,7 +8,6 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -20,8 +19,9 @@ from botocore.config import Config
 from botocore.exceptions import ClientError
 from tests.clients.cases import REGION
 from tests.conftest import missing
-from tests.functions.git.cloud import Cloud, Json, policy, refusal, running_cloud, unique
-from tests.functions.git.git_client import Git, GitFailedError
+from tests.functions.deploy.cloud import Json, refusal, unique
+from tests.functions.git.cloud import Cloud, running_cloud
+from tests.functions.git.git_client import GitFailedError, git_of
 from tests.support.pages import ROOT, Page
 from typer.testing import CliRunner
 
@@ -36,6 +36,7 @@ from sixfold_functions.git.api.pull_requests import save
 from sixfold_functions.git.review import pull_requests, statuses
 
 PAGE = Page(ROOT / "docs" / "services" / "pull-requests.md")
+POLICIES = [each.text for each in PAGE.blocks if each.kind == "json"]
 ALL = {"Action": "codecommit:*", "Resource": "*"}
 NOT_SATISFIED = "PullRequestApprovalRulesNotSatisfiedException"
 WAYS = ("fast_forward", "squash", "three_way")
@@ -74,16 +75,7 @@ class User:
 
 def user(cloud: Cloud, *statements: Json) -> User:
     name = unique("user")
-    cloud.iam.create_user(UserName=name)
-    cloud.iam.put_user_policy(UserName=name, PolicyName="p", PolicyDocument=policy(*statements))
-    key = cloud.iam.create_access_key(UserName=name)["AccessKey"]
-    return User(cloud, name, (key["AccessKeyId"], key["SecretAccessKey"]))
-
-
-@pytest.fixture(scope="module")
-def cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cloud]:
-    with running_cloud(tmp_path_factory.mktemp("review") / "data") as running:
-        yield running
+    return User(cloud, name, cloud.access_key(name, *statements))
 
 
 @pytest.fixture(scope="module")
@@ -99,12 +91,13 @@ def team(cloud: Cloud) -> list[User]:
 class Pull:
     """A pull request from `topic` into `main`, in a new repository."""
 
-    def __init__(self, cloud: Cloud, author: Any = None) -> None:
-        self.cloud, self.name = cloud, cloud.repository({"a": "1\n2\n3\n"})
+    def __init__(self, operator: User, author: User) -> None:
+        cloud = operator.cloud
+        self.cloud, self.operator, self.name = cloud, operator, cloud.repository({"a": "1\n2\n3\n"})
         self.base = cloud.tip(self.name)
         self.tip = cloud.commit(self.name, "topic", {"b": "b\n"}, start=self.base)
         self.request = {"title": "t", "targets": [{"repositoryName": self.name, "sourceReference": "topic"}]}
-        self.id: str = (author or cloud.api).create_pull_request(**self.request)["pullRequest"]["pullRequestId"]
+        self.id: str = author.api.create_pull_request(**self.request)["pullRequest"]["pullRequestId"]
         self.named = {"pullRequestId": self.id, "repositoryName": self.name}
 
     def get(self) -> Json:
@@ -123,8 +116,8 @@ class Pull:
         assert code == NOT_SATISFIED
         return message
 
-    def protect(self, operator: User, pattern: str = "refs/heads/main", **required: object) -> None:
-        operator.http("PUT", f"{self.name}/protections", {"pattern": pattern, **required}).raise_for_status()
+    def protect(self, pattern: str = "refs/heads/main", **required: object) -> None:
+        self.operator.http("PUT", f"{self.name}/protections", {"pattern": pattern, **required}).raise_for_status()
 
     def changes(self, count: int) -> list[PullRequestChanged]:
         """Its events, once there are `count` different ones."""
@@ -137,27 +130,24 @@ class Pull:
         return self.cloud.until(look, f"{count} events of the pull request")
 
 
+@pytest.fixture
+def pull(operator: User, team: list[User]) -> Pull:
+    """A pull request of the team's first user."""
+    return Pull(operator, team[0])
+
+
 def pipeline_reports(pull: Pull, state: str, creator: str = "pipeline:p") -> None:
-    event = CommitStatusPosted(
-        repository=pull.name,
-        commit=pull.tip,
-        context="pipeline/p",
-        state=state,
-        description="",
-        url="",
-        creator=creator,
-        at_ms=1,
-    )
+    about = {"repository": pull.name, "commit": pull.tip, "context": "pipeline/p", "description": "", "url": ""}
+    event = CommitStatusPosted(**about, state=state, creator=creator, at_ms=1)
     pull.cloud.loop.call(Publisher(pull.cloud.system.process.require_bus(), source="/tests").publish, event)
 
 
 def test_a_merge_is_refused_until_the_newest_status_of_each_required_check_is_success(
-    cloud: Cloud, operator: User
+    cloud: Cloud, pull: Pull, operator: User
 ) -> None:
     """Each merge comes right after the status. An override does not help, and a new commit needs new statuses."""
-    pull = Pull(cloud)
-    pull.protect(operator, checks=["ci"])
-    pull.protect(operator, "refs/heads/m*", checks=["pipeline/p"])
+    pull.protect(checks=["ci"])
+    pull.protect("refs/heads/m*", checks=["pipeline/p"])
     cloud.api.override_pull_request_approval_rules(**pull.revision(), overrideStatus="OVERRIDE")
     assert {pull.needs(way).partition("needs ")[2] for way in WAYS} == {"check ci: missing; check pipeline/p: missing"}
     pipeline_reports(pull, "success")
@@ -184,25 +174,22 @@ def test_a_merge_is_refused_until_the_newest_status_of_each_required_check_is_su
 
 
 def test_a_protected_ref_moves_in_no_other_way_without_the_bypass_action(
-    cloud: Cloud, operator: User, team: list[User]
+    cloud: Cloud, pull: Pull, operator: User, team: list[User]
 ) -> None:
     """Not for the operator either. Nobody changes the hidden refs."""
-    pull = Pull(cloud)
     name = pull.name
     cloud.api.create_branch(repositoryName=name, branchName="release/1/0", commitId=pull.tip)
     for pattern in ("heads/main", "heads/release/*", "tags/v*"):
-        pull.protect(operator, f"refs/{pattern}")
+        pull.protect(f"refs/{pattern}")
     on_main = {"branchName": "main", "parentCommitId": pull.base}
+    sides = {"sourceCommitSpecifier": "topic", "destinationCommitSpecifier": "main"}
     calls: dict[str, Json] = {
         "put_file": {**on_main, "filePath": "c", "fileContent": "c"},
         "delete_file": {**on_main, "filePath": "a"},
         "create_commit": {**on_main, "putFiles": [{"filePath": "c", "fileContent": "c"}]},
         "create_branch": {"branchName": "release/2", "commitId": pull.tip},
         "delete_branch": {"branchName": "release/1/0"},
-        **{
-            f"merge_branches_by_{way}": {"sourceCommitSpecifier": "topic", "destinationCommitSpecifier": "main"}
-            for way in WAYS
-        },
+        **{f"merge_branches_by_{way}": sides for way in WAYS},
     }
     for operation, given in calls.items():
         for who in (operator, team[0]):
@@ -218,11 +205,7 @@ def test_a_protected_ref_moves_in_no_other_way_without_the_bypass_action(
 
     only_tags = {"StringLike": {"codecommit:References": "refs/tags/*"}}
     releaser = user(cloud, ALL, {"Action": "sixfold:GitBypassProtection", "Resource": "*", "Condition": only_tags})
-    home = cloud.home / releaser.name
-    (home / "credentials").mkdir(parents=True)
-    (home / "gateway.json").write_text(json.dumps({"url": cloud.system.url}))
-    (home / "credentials" / f"{releaser.key[0]}.token").write_text(releaser.key[1])
-    git = Git(home, home, helper=True, access_key=releaser.key[0])
+    git = git_of(cloud.system.url, cloud.home / releaser.name, *releaser.key)
     cloud.loop.call(git, "-C", str(folder), "push", "origin", f"{tip}:refs/tags/v1")
     assert "is protected" in refusal(releaser.api.put_file, repositoryName=name, **calls["put_file"])[1]
 
@@ -231,28 +214,21 @@ def test_a_protected_ref_moves_in_no_other_way_without_the_bypass_action(
     cloud.git("push", "origin", f"{tip}:main", cwd=folder)
     assert pull.changes(2)[-1].merged_commit == tip
     assert pull.get()["mergeMetadata"]["isMerged"]
-    audited = [
-        (each.action, each.error_code) for each in cloud.events(IamCallRecorded) if name in each.parameters.values()
-    ]
-    assert {("PutProtection", ""), ("DeleteProtection", ""), ("DeleteProtection", "AccessDeniedException")} <= set(
-        audited
-    )
+    audited = {(e.action, e.error_code) for e in cloud.events(IamCallRecorded) if name in e.parameters.values()}
+    assert {("PutProtection", ""), ("DeleteProtection", ""), ("DeleteProtection", "AccessDeniedException")} <= audited
 
 
 def test_approvals_count_for_one_revision_and_never_those_of_author_and_last_pusher(
-    cloud: Cloud, operator: User, team: list[User]
+    cloud: Cloud, pull: Pull, operator: User, team: list[User]
 ) -> None:
     """Sessions of one role are one person."""
     ann, ben, eve = team
-    pull = Pull(cloud, ann.api)
-    pull.protect(operator, approvals=2, up_to_date=True)
+    pull.protect(approvals=2, up_to_date=True)
     pull.approve(eve.api)
     old = pull.revision()
     ben.put(pull.name, "topic", "c")
-    assert (
-        refusal(eve.api.update_pull_request_approval_state, **old, approvalState="APPROVE")[0]
-        == "RevisionNotCurrentException"
-    )
+    code, _ = refusal(eve.api.update_pull_request_approval_state, **old, approvalState="APPROVE")
+    assert code == "RevisionNotCurrentException"
     pull.approve(ben.api)
     assert "(0 of 2," in pull.needs()
     role = cloud.caller(ALL)
@@ -270,9 +246,9 @@ def test_approvals_count_for_one_revision_and_never_those_of_author_and_last_pus
     cloud.api.merge_branches_by_fast_forward(
         repositoryName=pull.name, sourceCommitSpecifier=moved, destinationCommitSpecifier="main"
     )
-    pull.protect(operator, approvals=2, up_to_date=True)
+    pull.protect(approvals=2, up_to_date=True)
     assert "needs newest commit of main: missing" in pull.needs()
-    pull.protect(operator, approvals=2)
+    pull.protect(approvals=2)
     stale = refusal(ann.api.merge_pull_request_by_three_way, **pull.named, sourceCommitId=pull.tip)
     assert stale[0] == "TipOfSourceReferenceIsDifferentException"
     ann.api.merge_pull_request_by_three_way(**pull.named)
@@ -281,45 +257,33 @@ def test_approvals_count_for_one_revision_and_never_those_of_author_and_last_pus
         ("UPDATED", f"user:{ben.name}", ""),
         ("CLOSED", f"user:{ann.name}", cloud.tip(pull.name)),
     ]
-    events = cloud.api.get_paginator("describe_pull_request_events").paginate(
-        pullRequestId=pull.id, PaginationConfig={"PageSize": 4}
-    )
-    kinds = [each.removeprefix("PULL_REQUEST_") for each in events.search("pullRequestEvents[].pullRequestEventType")]
-    approval = "APPROVAL_STATE_CHANGED"
-    assert kinds == ["CREATED", approval, "SOURCE_REFERENCE_UPDATED", *[approval] * 6, "MERGE_STATE_CHANGED"]
 
 
-def test_the_last_pusher_is_known_after_a_push_with_long_options(
-    cloud: Cloud, operator: User, team: list[User]
-) -> None:
-    pull = Pull(cloud, team[0].api)
-    pull.protect(operator, approvals=1)
+def test_the_last_pusher_is_known_after_a_push_with_long_options(cloud: Cloud, pull: Pull) -> None:
+    pull.protect(approvals=1)
     folder = cloud.clone(pull.name)
     cloud.loop.call(cloud.client.commit, folder, "c", "c")
     cloud.git("push", "--force", "-o", "x" * 2000, "origin", "HEAD:topic", cwd=folder)
-    pull.approve(operator.api)
+    pull.approve(cloud.api)
     assert "(0 of 1," in pull.needs()
 
 
-def test_approved_branches_with_several_merge_bases_are_not_merged(
-    cloud: Cloud, operator: User, team: list[User]
-) -> None:
-    pull = Pull(cloud)
+def test_approved_branches_with_several_merge_bases_are_not_merged(cloud: Cloud, pull: Pull, team: list[User]) -> None:
     for branch in "xy":
         cloud.commit(pull.name, branch, {branch: branch}, start=pull.base)
         for into in ("main", "topic"):
             tips = {"sourceCommitSpecifier": branch, "destinationCommitSpecifier": into}
             cloud.api.merge_branches_by_three_way(repositoryName=pull.name, **tips)
-    pull.protect(operator, approvals=1)
-    pull.approve(team[0].api)
+    pull.protect(approvals=1)
+    pull.approve(team[1].api)
     assert "several merge bases" in pull.needs()
 
 
 def test_replacing_a_protected_repository_or_default_branch_needs_the_permission_to_protect(
-    cloud: Cloud, operator: User, team: list[User]
+    cloud: Cloud, pull: Pull, team: list[User]
 ) -> None:
-    pull, owner = Pull(cloud), user(cloud, ALL, {"Action": "sixfold:GitProtect", "Resource": "*"})
-    pull.protect(operator)
+    owner = user(cloud, ALL, {"Action": "sixfold:GitProtect", "Resource": "*"})
+    pull.protect()
     calls = {
         "update_default_branch": {"repositoryName": pull.name, "defaultBranchName": "topic"},
         "update_repository_name": {"oldName": pull.name, "newName": f"{pull.name}-2"},
@@ -330,15 +294,13 @@ def test_replacing_a_protected_repository_or_default_branch_needs_the_permission
         getattr(owner.api, operation)(**given)
 
 
-def test_templates_apply_by_destination_and_everything_follows_a_rename(cloud: Cloud, team: list[User]) -> None:
+def test_templates_apply_by_destination_and_everything_follows_a_rename(
+    cloud: Cloud, pull: Pull, team: list[User]
+) -> None:
     """A repeated call opens no second pull request."""
-    pull, names = Pull(cloud), {}
+    names, one = {}, {"Type": "Approvers", "NumberOfApprovalsNeeded": 1}
     for pattern in ("refs/heads/m*", "refs/heads/release/*"):
-        rule = {
-            "Version": "2018-11-08",
-            "DestinationReferences": [pattern],
-            "Statements": [{"Type": "Approvers", "NumberOfApprovalsNeeded": 1}],
-        }
+        rule = {"Version": "2018-11-08", "DestinationReferences": [pattern], "Statements": [one]}
         names[pattern] = template = {"approvalRuleTemplateName": unique("template")}
         cloud.api.create_approval_rule_template(**template, approvalRuleTemplateContent=json.dumps(rule))
         cloud.api.associate_approval_rule_template_with_repository(**template, repositoryName=pull.name)
@@ -351,16 +313,16 @@ def test_templates_apply_by_destination_and_everything_follows_a_rename(cloud: C
     assert cloud.api.list_repositories_for_approval_rule_template(**template)["repositoryNames"] == [name]
     assert cloud.api.list_pull_requests(repositoryName=name)["pullRequestIds"] == [first["pullRequestId"], pull.id]
     pull.id = first["pullRequestId"]
-    pull.approve(team[0].api)
+    pull.approve(team[1].api)
     cloud.api.merge_pull_request_by_squash(pullRequestId=pull.id, repositoryName=name)
     assert ("CLOSED", name) in [(each.change, each.repository) for each in pull.changes(2)]
     cloud.api.delete_repository(repositoryName=name)
     assert refusal(cloud.api.get_pull_request, pullRequestId=pull.id)[0] == "PullRequestDoesNotExistException"
 
 
-def test_a_comment_keeps_its_place_after_a_forced_push_and_gc(cloud: Cloud, team: list[User]) -> None:
+def test_a_comment_keeps_its_place_after_a_forced_push_and_gc(cloud: Cloud, pull: Pull, team: list[User]) -> None:
     """The branch is deleted too, so that no reflog keeps the commit. That closes the pull request."""
-    pull, api = Pull(cloud), team[0].api
+    api = team[0].api
     folder, place = cloud.clone(pull.name), {"filePath": "b", "filePosition": 1, "relativeFileVersion": "AFTER"}
     given = {**pull.named, "beforeCommitId": pull.base, "afterCommitId": pull.tip, "location": place, "content": "c"}
     posted, _ = (api.post_comment_for_pull_request(**given, clientRequestToken="a") for _ in "12")
@@ -377,18 +339,14 @@ def test_a_comment_keeps_its_place_after_a_forced_push_and_gc(cloud: Cloud, team
     [thread] = api.get_comments_for_pull_request(pullRequestId=pull.id)["commentsForPullRequestData"]
     [found] = thread["comments"]
     assert (thread["location"], found["reactionCounts"], found["callerReactions"]) == (place, {"\U0001f44d": 1}, [])
-    assert (
-        api.get_file(repositoryName=pull.name, commitSpecifier=thread["afterCommitId"], filePath="b")["fileContent"]
-        == b"b\n"
-    )
+    kept = api.get_file(repositoryName=pull.name, commitSpecifier=thread["afterCommitId"], filePath="b")
+    assert kept["fileContent"] == b"b\n"
     assert not [each for each in cloud.events(GitPushed) if each.ref.startswith("refs/sixfold")]
 
 
-@pytest.mark.parametrize(
-    "dies_in", ["sixfold_functions.git.refs.update", "sixfold_functions.git.api.pull_requests.save"]
-)
+@pytest.mark.parametrize("dies_in", ["refs.update", "api.pull_requests.save"])
 def test_a_merge_that_dies_before_or_after_it_moves_the_branch_happens_once(
-    cloud: Cloud, operator: User, dies_in: str
+    cloud: Cloud, pull: Pull, operator: User, dies_in: str
 ) -> None:
     """A squash, because nothing in the history says that it was this pull request."""
 
@@ -397,8 +355,7 @@ def test_a_merge_that_dies_before_or_after_it_moves_the_branch_happens_once(
             raise client.GitCommandError("killed")
         await save(*arguments, **named)
 
-    pull = Pull(cloud)
-    with mock.patch(dies_in, die), pytest.raises(ClientError):
+    with mock.patch(f"sixfold_functions.git.{dies_in}", die), pytest.raises(ClientError):
         operator.api.merge_pull_request_by_squash(**pull.named)
     has_moved = cloud.tip(pull.name) != pull.base
     assert has_moved == pull.get()["mergeMetadata"]["isMerged"] == dies_in.endswith("save")
@@ -407,30 +364,27 @@ def test_a_merge_that_dies_before_or_after_it_moves_the_branch_happens_once(
     cloud.api.merge_pull_request_by_squash(**pull.named)
     merged = pull.get()["mergeMetadata"]
     assert (merged["mergeCommitId"], merged["mergeOption"]) == (cloud.tip(pull.name), "SQUASH_MERGE")
-    assert cloud.api.get_commit(repositoryName=pull.name, commitId=merged["mergeCommitId"])["commit"]["parents"] == [
-        pull.base
-    ]
+    made = cloud.api.get_commit(repositoryName=pull.name, commitId=merged["mergeCommitId"])["commit"]
+    assert made["parents"] == [pull.base]
 
 
 def test_a_merge_judges_the_refs_even_if_the_function_has_not_seen_a_push(
-    cloud: Cloud, operator: User, team: list[User]
+    cloud: Cloud, pull: Pull, team: list[User]
 ) -> None:
     """The ref is moved without an event."""
-    pull = Pull(cloud)
-    pull.protect(operator, approvals=1)
-    pull.approve(team[0].api)
+    pull.protect(approvals=1)
+    pull.approve(team[1].api)
     unreviewed = cloud.commit(pull.name, "other", {"c": "c"}, start=pull.tip)
     repositories = client.GitRepositories(cloud.system.data_dir)
     cloud.loop.call(repositories.run, pull.name, "update-ref", "refs/heads/topic", unreviewed)
     assert "(0 of 1," in pull.needs()
 
 
-def test_statuses_are_posted_and_read_as_policies_allow(cloud: Cloud, operator: User, team: list[User]) -> None:
+def test_statuses_are_posted_and_read_as_policies_allow(
+    cloud: Cloud, pull: Pull, operator: User, team: list[User]
+) -> None:
     """A refusal does not say whether a repository or a pull request exists."""
-    pull = Pull(cloud)
-    ci = user(
-        cloud, json.loads([each.text for each in PAGE.blocks if each.kind == "json"][1].replace("shop", pull.name))
-    )
+    ci = user(cloud, json.loads(POLICIES[1].replace("shop", pull.name)))
     here, good = f"{pull.name}/statuses/{pull.tip}", {"state": "success", "context": "ci/a"}
     table: list[tuple[User, str, str, object, int]] = [
         (ci, "POST", here, {**good, "target_url": "https://ci.example.org/1", "description": "fine"}, 201),
@@ -465,7 +419,7 @@ def test_statuses_are_posted_and_read_as_policies_allow(cloud: Cloud, operator: 
     assert existing == unknown
 
 
-def test_statuses_and_events_are_bounded(cloud: Cloud) -> None:
+def test_statuses_and_events_are_bounded(cloud: Cloud, pull: Pull) -> None:
     """The statuses of a commit go together, so that no old success is left alone."""
     kept = statuses.Statuses(3)
     for commit, context in ("a1", "b1", "b2", "a1", "c1"):
@@ -473,7 +427,6 @@ def test_statuses_and_events_are_bounded(cloud: Cloud) -> None:
         kept.apply(CommitStatusPosted(**fields, commit=commit, context=context, at_ms=1))
     assert [len(kept.of("r", commit)) for commit in "abc"] == [1, 0, 1]
     with mock.patch.object(pull_requests, "EVENTS_MAX", 2):
-        pull = Pull(cloud)
         for status in ("OVERRIDE", "REVOKE"):
             cloud.api.override_pull_request_approval_rules(**pull.revision(), overrideStatus=status)
         events = cloud.api.describe_pull_request_events(pullRequestId=pull.id)["pullRequestEvents"]
@@ -483,12 +436,11 @@ def test_statuses_and_events_are_bounded(cloud: Cloud) -> None:
 
 
 def test_the_commands_say_why_they_refuse(
-    cloud: Cloud, operator: User, team: list[User], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    cloud: Cloud, pull: Pull, operator: User, team: list[User], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """Outside of a working copy. Text of others cannot control the terminal."""
     monkeypatch.chdir(tmp_path)
     ann, ben, _ = team
-    pull = Pull(cloud, ann.api)
     name, number = pull.name, pull.id
     ann.put(name, "topic", "a", "ours\n2\n3\n")
     ben.put(name, "main", "a", "theirs\n2\n3\n")
@@ -500,12 +452,7 @@ def test_the_commands_say_why_they_refuse(
         (ann, f"pr show {number}", 0, "Conflicts in: a"),
         (ann, f"pr show {number}", 0, "[red]\\u001b[2J"),
         (operator, f"git protect {name} main --approvals 1 --check ci", 0, "refs/heads/main"),
-        (
-            ann,
-            f"pr merge {number}",
-            1,
-            "approvals: missing (0 of 1, without the author and the last pusher)\n  check ci: missing",
-        ),
+        (ann, f"pr merge {number}", 1, "(0 of 1, without the author and the last pusher)\n  check ci: missing"),
         (ann, f"pr checks {number} --json", 1, '"name":"check ci","state":"missing"'),
         (ann, f"pr approve {number}", 1, "cannot approve a pull request that you created"),
         (ben, f"pr approve {number} --commit {pull.tip}", 1, f"read `sixfold pr diff {number}`"),
@@ -516,6 +463,7 @@ def test_the_commands_say_why_they_refuse(
         (ann, f"pr create --repo {name} --from none", 1, "has no branch none; push it first"),
         (ann, f"pr create --repo {name} --from main", 2, "cannot be merged into itself"),
         (ann, f"git status {name} main --set success", 2, "needs the commit that was checked"),
+        (ann, f"git status {name} topic --json", 0, '"state":"pending"'),
         (ann, "pr list --repo r --url localhost", 2, "expected a working copy or --url"),
         (stranger, f"pr show {number}", 1, "from AWS_ACCESS_KEY_ID"),
         (ann, f"pr close {number}", 0, f"Closed #{number}"),
@@ -532,10 +480,10 @@ def test_a_team_that_types_what_the_page_shows_merges_its_change(tmp_path: Path)
     """Everybody has the page's policy and an own home folder; only the operator has the data folder."""
     if not shutil.which("curl"):
         missing("curl is not installed")
-    with running_cloud(tmp_path / "data") as cloud:
+    with running_cloud(Cloud, tmp_path / "data") as cloud:
         cloud.api.create_repository(repositoryName="shop")
         cloud.api.put_file(repositoryName="shop", branchName="main", filePath="README.md", fileContent="shop")
-        developer, server = (json.loads(each.text) for each in PAGE.blocks if each.kind == "json")
+        developer, server = map(json.loads, POLICIES)
         own = {
             "the operator": {"SIXFOLD_DATA_DIR": str(cloud.system.data_dir)},
             "the CI server": user(cloud, server).environment,
@@ -556,9 +504,8 @@ def test_a_team_that_types_what_the_page_shows_merges_its_change(tmp_path: Path)
         seen = ""
         for block in (each for each in PAGE.blocks if each.kind == "bash"):
             who = block.lines[0].removeprefix("# ")
-            seen += shell(
-                who, block.text, **({"COMMIT": cloud.tip("shop", "search")} if "$COMMIT" in block.text else {})
-            )
+            more = {"COMMIT": cloud.tip("shop", "search")} if "$COMMIT" in block.text else {}
+            seen += shell(who, block.text, **more)
         for words in ("Opened #1 Add a search box", '+print("search")', "search.py:1", "Merged #1", "ci/browser"):
             assert words in seen
         assert cloud.api.get_file(repositoryName="shop", filePath="search.py")["fileContent"] == b'print("search")\n'

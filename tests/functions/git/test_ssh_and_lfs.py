@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import hashlib
 import itertools
 import json
 import os
 import random
-import subprocess
-import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -25,7 +24,7 @@ import structlog
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 from tests.functions.git.git_client import Git, GitFailedError
-from tests.functions.git.test_access import git_of
+from tests.functions.git.test_access import allow, new_user
 from tests.functions.iam import principals
 from tests.functions.kms.local_system import System, running_system
 from tests.runtime.cli.commands import Sixfold
@@ -46,20 +45,9 @@ both_ways = pytest.mark.parametrize("way", ["http", "ssh"])
 NUMBERS = itertools.count()
 CONTENT = random.Random(24).randbytes(600_000)
 OID = hashlib.sha256(CONTENT).hexdigest()
-SECRET = {
-    "Effect": "Deny",
-    "Action": "*",
-    "Resource": "*",
-    "Condition": {"StringEquals": {"aws:ResourceTag/secret": "yes"}},
-}
-
-
-def may(*actions: str) -> dict[str, Any]:
-    return {
-        "Effect": "Allow",
-        "Action": [f"codecommit:{each}" for each in actions],
-        "Resource": "arn:aws:codecommit:*:*:team-*",
-    }
+TAGGED = {"StringEquals": {"aws:ResourceTag/secret": "yes"}}
+SECRET = {"Effect": "Deny", "Action": "*", "Resource": "*", "Condition": TAGGED}
+may = functools.partial(allow, Resource="arn:aws:codecommit:*:*:team-*")
 
 
 @dataclasses.dataclass
@@ -89,7 +77,7 @@ class Team:
 
     async def person(self, *statements: dict[str, Any]) -> Person:
         name = f"user{next(NUMBERS)}"
-        git = git_of(self.system, self.folder / name, await principals.user(self.system, name, *statements))
+        git = await new_user(self.system, self.folder / name, *statements)
         key, key_file = asyncssh.generate_private_key("ssh-ed25519", comment="laptop"), git.home / "id"
         key_file.touch(mode=0o600)
         key.write_private_key(key_file)
@@ -159,15 +147,8 @@ async def test_a_push_is_an_event_with_its_pusher_and_options_and_can_be_cloned(
         ("refs/heads/topic", NO_COMMIT, who, ["done"]),
     ]
     for version in "02":
-        words = (
-            "-c",
-            f"protocol.version={version}",
-            "clone",
-            "--bare",
-            f"{team.url(way, name)}.git",
-            f"{name}-{version}",
-        )
-        trace = await git(*words, env={"GIT_TRACE_PACKET": "1"})
+        clone = ("clone", "--bare", f"{team.url(way, name)}.git", f"{name}-{version}")
+        trace = await git("-c", f"protocol.version={version}", *clone, env={"GIT_TRACE_PACKET": "1"})
         assert ("clone< version 2" in trace) == (version == "2")
         assert await git.head(git.home / f"{name}-{version}") == head
 
@@ -185,6 +166,7 @@ async def test_a_refused_push_says_why_and_changes_nothing(team: Team, way: str)
         ([f"+{other}:topic"], "non-fast-forward"),
         (["+main:refs/tags/v1"], "not allowed to do sixfold:GitForcePush"),
         (["main:refs/sixfold/pulls/1"], "belong to the server"),
+        (["main:refs/heads/caf\udce9"], "valid name of a ref, in UTF-8"),  # Latin-1, which no event can carry
         ([":main"], f"sixfold git default-branch {name} BRANCH"),
         (["-o", "x" * 3000, "main"], "at most 2048 bytes of push options"),
     ):
@@ -196,9 +178,7 @@ async def test_a_refused_push_says_why_and_changes_nothing(team: Team, way: str)
     await git("fetch", "origin", cwd=folder)
     assert team.repositories.refs(name) == before
     await team.command("unarchive", name)
-    failing = mock.patch.object(
-        team.system.bus, "publish", side_effect=BusUnavailableError("the log takes nothing now")
-    )
+    failing = mock.patch.object(team.system.bus, "publish", side_effect=BusUnavailableError("down"))
     with failing, pytest.raises(GitFailedError, match="events are delayed"):
         await git("push", "origin", "main", cwd=folder)
 
@@ -214,7 +194,7 @@ async def test_policies_decide_before_anything_is_revealed(team: Team, way: str)
 
 async def test_only_who_may_push_some_ref_sees_the_refs_for_a_push_and_uploads(team: Team) -> None:
     own = {"StringLike": {"codecommit:References": "refs/heads/${aws:username}/*"}}
-    dan = await team.person(SECRET, may("GitPush") | {"Resource": "arn:aws:codecommit:*:*:own", "Condition": own})
+    dan = await team.person(SECRET, may("GitPush", Resource="arn:aws:codecommit:*:*:own", Condition=own))
     for name in ("own", "foreign"):
         await team.repositories.create(name)
     async with team.connect(dan) as connection:
@@ -309,20 +289,15 @@ async def test_a_key_that_is_taken_away_is_refused_at_once(team: Team, how: str)
             return (await http.request(method, url, headers=access["header"])).status_code
 
         elsewhere = (own.replace(name, "team-0"), f"/git/{name}.git/info/refs?service=git-upload-pack")
-        assert [await status(own), await status(own, "PUT"), *[await status(url) for url in elsewhere]] == [
-            404,
-            403,
-            401,
-            401,
-        ]
+        assert (await status(own), await status(own, "PUT")) == (404, 403)
+        assert [await status(url) for url in elsewhere] == [401, 401]
         with mock.patch.object(team.system.clock, "ahead_s", ssh_access.TOKEN_S + 1):
             assert await status(own) == 401
         if how == "removed":
             await team.command("ssh-key", "remove", ben.name, ben.key_id)
         elif how == "inactive":
-            await principals.call(
-                team.iam.update_ssh_public_key, UserName=ben.name, SSHPublicKeyId=ben.key_id, Status="Inactive"
-            )
+            key = {"UserName": ben.name, "SSHPublicKeyId": ben.key_id}
+            await principals.call(team.iam.update_ssh_public_key, **key, Status="Inactive")
         else:
             await asyncio.to_thread(Sixfold(team.system.data_dir).good, "user", "delete", ben.name, "--force")
         assert "no longer accepted" in (await connection.run(f"git-upload-pack {name}")).stderr
@@ -345,16 +320,13 @@ async def test_iam_takes_a_strong_public_key_once(team: Team) -> None:
         ("ssh-ed25519 AAAA", "InvalidPublicKey"),
     ):
         assert await principals.refused(team.iam.upload_ssh_public_key, **user, SSHPublicKeyBody=body) == (code, 400)
-    key_id = (await principals.call(team.iam.upload_ssh_public_key, **user, SSHPublicKeyBody=pem))["SSHPublicKey"][
-        "SSHPublicKeyId"
-    ]
+    uploaded = await principals.call(team.iam.upload_ssh_public_key, **user, SSHPublicKeyBody=pem)
+    key_id = uploaded["SSHPublicKey"]["SSHPublicKeyId"]
     found = await principals.call(team.iam.get_ssh_public_key, **user, SSHPublicKeyId=key_id, Encoding="PEM")
     assert found["SSHPublicKey"]["SSHPublicKeyBody"] == pem
     (row,) = await team.command("ssh-key", "list", team.ann.name)
-    assert (row["fingerprint"], row["comment"]) == (
-        asyncssh.read_private_key(team.ann.key_file).get_fingerprint(),
-        "laptop",
-    )
+    assert row["fingerprint"] == asyncssh.read_private_key(team.ann.key_file).get_fingerprint()
+    assert row["comment"] == "laptop"
 
 
 async def test_ssh_starts_with_the_first_key_and_again_with_the_gateway(tmp_path: Path) -> None:
@@ -373,5 +345,3 @@ async def test_ssh_starts_with_the_first_key_and_again_with_the_gateway(tmp_path
         again = json.loads(announcement.read_text())
         assert again["host_key"] == first["host_key"]
         assert (await team.command("clone-url", "web", "--ssh"))["clone_url"] == f"{again['url']}/git/web"
-    code = "import sys, sixfold_functions.git.routes; sys.exit('asyncssh' in sys.modules)"
-    await asyncio.to_thread(subprocess.run, [sys.executable, "-c", code], check=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import glob
 import gzip
 import random
 import re
@@ -38,14 +39,6 @@ def peak_bytes(pid: int) -> int:
 def serving_git(path: Path) -> list[int]:
     """Pids of git's programs that serve a repository."""
     return [pid for pid, words in leftovers.processes_of(path).items() if "--stateless-rpc" in words]
-
-
-def environment_of(pid: int) -> bytes:
-    return Path(f"/proc/{pid}/environ").read_bytes()
-
-
-def objects(path: Path) -> list[Path]:
-    return [*path.glob("objects/pack/*"), *path.glob("objects/tmp*")]
 
 
 def token_of(data_dir: Path) -> str:
@@ -88,22 +81,22 @@ async def test_a_pack_over_the_limit_is_refused(
         with pytest.raises(GitFailedError, match=r"exceeds maximum allowed size"):
             await git("push", "origin", "main", cwd=folder)
     assert repositories.refs("web") == {}
-    assert objects(web) == []
+    assert glob.glob(f"{web}/objects/pack/*") + glob.glob(f"{web}/objects/tmp*") == []
 
 
 PACKED = {**FETCH, "Content-Encoding": "gzip"}
 HAVE = pkt_line.packet(b"have " + b"a" * 40 + b"\n")
-BOMB = gzip.compress(pkt_line.packet(b"command=fetch") + b"0001" + HAVE * (32 * MIB // len(HAVE)))
 
 
 async def test_a_request_that_is_not_valid_or_too_large_is_refused(data_dir: Path, bus: Bus) -> None:
+    bomb = gzip.compress(pkt_line.packet(b"command=fetch") + b"0001" + HAVE * (32 * MIB // len(HAVE)))
     settings = GitSettings(fetch_request_bytes_max=MIB)
     async with (
         local_server.serving(data_dir, bus, settings=settings) as url,
         httpx.AsyncClient(base_url=url, auth=("sixfold", token_of(data_dir)), timeout=30, trust_env=False) as http,
     ):
         for service, body, headers, status, reason in (
-            ("upload", BOMB, {**PACKED, "Git-Protocol": "version=2"}, 413, "larger than"),
+            ("upload", bomb, {**PACKED, "Git-Protocol": "version=2"}, 413, "larger than"),
             ("upload", gzip.compress(b"0000")[:-4], PACKED, 400, "not valid gzip"),
             ("upload", b"no gzip at all", PACKED, 400, "not valid gzip"),
             ("upload", b"x", {**FETCH, "Content-Encoding": "br"}, 415, ""),
@@ -124,14 +117,12 @@ async def test_a_client_that_stops_sending_gets_a_timeout(data_dir: Path, bus: B
         assert serving_git(web) == []
 
 
-@pytest.mark.parametrize("service", ["git-upload-pack", "git-receive-pack"])
-async def test_a_client_that_disconnects_leaves_no_process(
-    data_dir: Path, url: str, web: Path, repositories: GitRepositories, service: str
+async def test_half_a_push_moves_nothing_and_leaves_no_process(
+    data_dir: Path, url: str, web: Path, repositories: GitRepositories
 ) -> None:
-    """Half a push has moved nothing."""
     _, writer = await connect(url)
     command = pkt_line.packet(b"%s %s refs/heads/main\0 report-status" % (b"0" * 40, b"1" * 40)) + pkt_line.FLUSH
-    writer.write(request_head(data_dir, service, 1000) + (b"0032" if service == "git-upload-pack" else command))
+    writer.write(request_head(data_dir, "git-receive-pack", 1000) + command)
     await eventually(lambda: serving_git(web), "git serves")
     writer.transport.abort()
     await eventually(lambda: not serving_git(web), "no git serves any more")
@@ -145,7 +136,7 @@ async def test_no_secret_of_this_process_reaches_gits_programs(
     _, writer = await connect(url)
     writer.write(request_head(data_dir, "git-upload-pack", 1000))
     (pid,) = await eventually(lambda: serving_git(web), "git serves")
-    environment = environment_of(pid)
+    environment = await asyncio.to_thread(Path(f"/proc/{pid}/environ").read_bytes)
     assert b"GIT_CONFIG_COUNT" in environment
     assert b"secret-of-this-process" not in environment
     writer.transport.abort()

@@ -4,22 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import os
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
-from anyio.from_thread import start_blocking_portal
-from tests.clients.cases import REGION, Account
+from tests.clients.cases import REGION
 from tests.functions.deploy import cloud as deployments
 from tests.functions.deploy.cloud import Json, policy, unique
-from tests.functions.deploy.local_system import running_system
-
-from sixfold.capability import LAMBDA, Capability
-from sixfold.files import credentials, system_file
-from sixfold_functions.git.capability import capability as git
-from sixfold_functions.iam.capability import capability as identity
-from sixfold_functions.pipeline.capability import capability as pipelines
 
 
 def type_of(text: str) -> Json:
@@ -106,14 +95,3 @@ class Cloud(deployments.Cloud):
             where["parentCommitId"] = self.git.get_branch(**where)["branch"]["commitId"]
         put = [{"filePath": path, "fileContent": text.encode()} for path, text in files.items()]
         return str(self.git.create_commit(**where, putFiles=put)["commitId"])
-
-
-@contextlib.contextmanager
-def running_cloud(data_dir: Path, *others: Capability) -> Iterator[Cloud]:
-    with start_blocking_portal() as loop:
-        served = (identity, git, pipelines, LAMBDA, *others)
-        with loop.wrap_async_context_manager(running_system(data_dir, *served)) as system:
-            system_file.write(
-                data_dir, system_file.System(pid=os.getpid(), bus_url="embedded:", gateway_url=system.url)
-            )
-            yield Cloud(system, loop, Account(system.url, credentials.token(credentials.bootstrap(data_dir))), 0)

@@ -1,25 +1,41 @@
-"""The pipeline's functions on an embedded bus, with a repository to push to."""
+"""A system with pipelines, their functions alone with a repository to push to, and a machine that runs builds."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
-from tests.functions.pipeline import local_system as worlds
-from tests.functions.pipeline.local_system import World
+from tests.functions.git.cloud import running_cloud
+from tests.functions.pipeline.build.machine import Machine, started
+from tests.functions.pipeline.cloud import Cloud
+from tests.functions.pipeline.local_system import FUNCTIONS, World
 
+from sixfold.capability import Capability
 from sixfold.testing import Harness
+from sixfold_functions.kms.capability import capability as kms
+from sixfold_functions.pipeline.capability import capability as pipelines
+
+
+@pytest.fixture(scope="module")
+def cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cloud]:
+    own = Capability(name="own", summary="A user's function", functions=("tests.functions.pipeline.lambda_app",))
+    with running_cloud(Cloud, tmp_path_factory.mktemp("cloud") / "data", pipelines, kms, own) as running:
+        yield running
 
 
 @pytest.fixture
-async def harness(tmp_path: Path) -> AsyncIterator[Harness]:
-    data_dir = tmp_path / "data"
-    data_dir.mkdir()
-    async with worlds.harness(data_dir) as started:
-        yield started
+async def world(tmp_path: Path) -> AsyncIterator[World]:
+    async with World.started(tmp_path, *FUNCTIONS) as running:
+        yield running
 
 
 @pytest.fixture
-async def world(tmp_path: Path, harness: Harness) -> World:
-    return await worlds.world(tmp_path, harness)
+def harness(world: World) -> Harness:
+    return world.harness
+
+
+@pytest.fixture
+async def machine(tmp_path: Path) -> AsyncIterator[Machine]:
+    async with started(tmp_path) as running:
+        yield running

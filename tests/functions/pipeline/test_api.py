@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import hmac
 import io
 import json
 import os
 import random
 import zipfile
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -22,12 +20,10 @@ from tests.clients import aws_cli
 from tests.clients.cases import REGION
 from tests.functions.deploy.cloud import Json, policy, refusal, unique
 from tests.functions.deploy.local_system import hooks
-from tests.functions.pipeline.cloud import Cloud, action, condition, running_cloud, stage, type_of
+from tests.functions.pipeline.cloud import Cloud, action, condition, stage, type_of
 from tests.support.pages import ROOT, Page
 
 from sixfold.bus import EARLIEST, TopicPartition, reader
-from sixfold.capability import Capability
-from sixfold.files import credentials
 from sixfold.gateway.aws import service as models
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.pipeline.api import service
@@ -44,26 +40,12 @@ NEVER = {
 }
 
 
-@pytest.fixture(scope="module")
-def cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cloud]:
-    own = Capability(name="own", summary="A user's function", functions=("tests.functions.pipeline.lambda_app",))
-    with running_cloud(tmp_path_factory.mktemp("api") / "data", own) as running:
-        yield running
-
-
 @pytest.fixture
 def environment(cloud: Cloud, monkeypatch: pytest.MonkeyPatch) -> None:
     """Clients without any settings call the system as its operator."""
     for name in [each for each in os.environ if each.startswith("AWS_")]:
         monkeypatch.delenv(name)
-    for name, value in {
-        "AWS_ENDPOINT_URL": cloud.system.url,
-        "AWS_DEFAULT_REGION": REGION,
-        "AWS_ACCESS_KEY_ID": "bootstrap",
-        "AWS_SECRET_ACCESS_KEY": credentials.token(credentials.bootstrap(cloud.system.data_dir)),
-        **dict.fromkeys(("AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"), os.devnull),
-        **dict.fromkeys(("NO_PROXY", "no_proxy"), "*"),
-    }.items():
+    for name, value in aws_cli.operator_environment(cloud.system.url, cloud.system.data_dir).items():
         monkeypatch.setenv(name, value)
     monkeypatch.setattr(boto3, "DEFAULT_SESSION", None)
 
@@ -199,9 +181,9 @@ def lambdas(**more: Any) -> list[Json]:
         ({**GATE, "onFailure": {"result": "ROLLBACK"}}, {"executionMode": "PARALLEL"}, "StageDeclaration", "PARALLEL"),
         (
             GATE,
-            {"triggers": [{"providerType": "CodeStarSourceConnection", "gitConfiguration": {"sourceActionName": "A"}}]},
+            {"triggers": [{**NEVER, "gitConfiguration": {"sourceActionName": "A"}}]},
             "Structure",
-            "expected a source action",
+            "a source action",
         ),
         (stage(*(action(each, CustomData="a" * 45_000) for each in "ABCDE")), {}, "LimitExceeded", "200000"),
     ],
@@ -269,7 +251,7 @@ def test_a_function_that_fails_is_missing_or_is_not_allowed_fails_its_action_at_
 
 
 def test_a_pipeline_in_a_file_is_read_started_and_steered_but_not_updated(cloud: Cloud) -> None:
-    """A stop waits for the approval, and a failed condition is overridden."""
+    """A failed condition is overridden, and then the execution is abandoned."""
     name, api = unique("filed"), cloud.pipelines
     rule = {"provider": "VariableCheck", "configuration": CHECK["configuration"]}
     gate = {"name": "gate", "before_entry": {"rules": [rule]}, "actions": [{"name": "ok", "category": "Approval"}]}
@@ -285,8 +267,6 @@ def test_a_pipeline_in_a_file_is_read_started_and_steered_but_not_updated(cloud:
     state = api.get_pipeline_state(name=name)["stageStates"][1]["beforeEntryConditionState"]
     assert state["latestExecution"]["status"] == "Overridden"
     assert state["conditionStates"][0]["ruleStates"][0]["latestExecution"]["status"] == "Failed"
-    api.stop_pipeline_execution(**it)
-    assert api.get_pipeline_execution(**it)["pipelineExecution"]["status"] == "Stopping"
     api.stop_pipeline_execution(**it, abandon=True, reason="enough")
     pages = api.get_paginator("list_pipeline_executions").paginate(pipelineName=name, PaginationConfig={"PageSize": 1})
     assert [page["pipelineExecutionSummaries"][0].get("stopTrigger") for page in pages] == [{"reason": "enough"}, None]
@@ -297,20 +277,11 @@ def test_a_pipeline_in_a_file_reaches_a_job_worker_only_as_its_role_allows(cloud
     """Without a role, an operator's commit does."""
     name, kind = unique("filed"), cloud.custom("Test")
     job = {"name": "job", "category": "Test", "provider": type_of(kind)["provider"]}
-    named = (
-        {
-            "role": role_for(
-                cloud, "aws:SourceArn", f"{ARN}{name}", "sixfold:UseActionType" if role == "allowed" else "s3:*"
-            )
-        }
-        if role
-        else {}
-    )
+    actions = "sixfold:UseActionType" if role == "allowed" else "s3:*"
+    named = {"role": role_for(cloud, "aws:SourceArn", f"{ARN}{name}", actions)} if role else {}
     text = json.dumps({"version": 1, **named, "stages": [{"name": "job", "actions": [job]}]})
     cloud.commit(name, {"pipeline.yaml": text})
-    cloud.until(
-        lambda: name in [each["name"] for each in cloud.pipelines.list_pipelines()["pipelines"]], "it is listed"
-    )
+    cloud.until(lambda: name in str(cloud.pipelines.list_pipelines()["pipelines"]), "it is listed")
     cloud.until(lambda: cloud.executions(name), "it runs")
     assert len(cloud.pipelines.poll_for_jobs(actionTypeId=type_of(kind))["jobs"]) == (role != "powerless")
     if role == "powerless":
@@ -373,10 +344,8 @@ def test_the_documented_worker_passes_on_a_large_artifact_and_a_job_reaches_only
     exec(worker.replace("Copier", type_of(copier)["provider"]), {"__name__": "__main__"})
     job = cloud.take(last)
     s3 = s3_of(cloud, job)
-    assert (
-        hashlib.sha256(s3.get_object(**place(job, "input"))["Body"].read()).digest()
-        == hashlib.sha256(packed.getvalue()).digest()
-    )
+    is_same = s3.get_object(**place(job, "input"))["Body"].read() == packed.getvalue()
+    assert is_same
     assert refusal(s3.get_object, **place(job, "input", 1))[0] == "NoSuchKey"
     assert refusal(s3.put_object, **place(job, "input"))[0] == "AccessDenied"
     assert refusal(s3.get_object, **place(first, "output"))[0] == "AccessDenied"

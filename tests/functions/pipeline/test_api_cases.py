@@ -2,21 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
 from tests.clients import cases
-from tests.functions.pipeline.cloud import Cloud, running_cloud
+from tests.functions.pipeline.cloud import Cloud
 
-from sixfold_functions.kms.capability import capability as kms
 from sixfold_functions.pipeline.api import jobs
-
-
-@pytest.fixture(scope="module")
-def cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cloud]:
-    with running_cloud(tmp_path_factory.mktemp("cases") / "data", kms) as running:
-        yield running
 
 
 @pytest.mark.parametrize("case", [*cases.cases("codepipeline"), *cases.cases("codepipeline-calls")])

@@ -93,11 +93,8 @@ async def test_a_push_reaches_the_mirror_once_however_often_it_is_delivered(site
     first, feature, tag = await site.commit("1", MAIN), "refs/heads/feature", "refs/tags/v1"
     assert await site.deliver(push(kind, MAIN), push(kind, MAIN)) == [202, 202]
     await site.git("reset", "--hard", "HEAD^", cwd=site.folder)
-    forced, tagged, branched = (
-        await site.commit("2", MAIN),
-        await site.commit("3", tag),
-        await site.commit("4", feature),
-    )
+    forced, tagged = await site.commit("2", MAIN), await site.commit("3", tag)
+    branched = await site.commit("4", feature)
     await site.deliver(push(kind, MAIN), push(kind, tag), push(kind, feature))
     await site.git("push", "origin", f":{feature}", cwd=site.folder)
     inner = await site.commit("5", f"{feature}/inner")  # the delivery of the deletion comes too late
@@ -193,23 +190,16 @@ async def test_statuses_go_back_in_order_through_outages_and_no_topic_has_a_secr
     await site.connect(kind)
     site.provider.refusals = [(422, {}), (502, {}), (403, {"x-ratelimit-remaining": "0", "x-ratelimit-reset": "1"})]
     commit, context = "1" * 40, "pipeline/" + "long" * 10
-    same: dict[str, Any] = {
-        "commit": commit,
-        "context": context,
-        "description": "x" * 200,
-        "url": "",
-        "creator": "",
-        "at_ms": 1,
-    }
+    same: dict[str, Any] = {"commit": commit, "context": context, "description": "x" * 200, "url": "", "creator": ""}
     posted = [("web", "error"), ("web", "pending"), ("own", "pending"), ("web", "failure"), ("web", "success")]
-    await site.harness.publish(*(CommitStatusPosted(repository=name, state=state, **same) for name, state in posted))
+    for name, state in posted:
+        await site.harness.publish(CommitStatusPosted(repository=name, state=state, at_ms=1, **same))
     await site.harness.until_idle(30 * PATIENCE)
     paths, bodies = zip(*site.provider.statuses, strict=True)
     if kind == "github":
         assert set(paths) == {f"/api/v3/repos/team/web/statuses/{commit}"}
-        assert [(each["context"], each["state"]) for each in bodies] == [
-            (context, each[1]) for each in (posted[1], *posted[3:])
-        ]
+        assert [each["state"] for each in bodies] == ["pending", "failure", "success"]
+        assert {each["context"] for each in bodies} == {context}
     else:
         assert set(paths) == {f"/2.0/repositories/team/web/commit/{commit}/statuses/build"}
         assert [each["state"] for each in bodies] == ["INPROGRESS", "FAILED", "SUCCESSFUL"]

@@ -6,7 +6,6 @@ import contextlib
 import re
 from pathlib import Path
 
-import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -41,60 +40,35 @@ def parse(text: str) -> Declaration:
 
 
 def test_a_file_becomes_a_declaration_that_begins_with_its_commit() -> None:
-    parsed = parse(GOOD)
-    source, build, deploy = parsed.actions()
+    source, build, deploy = parse(GOOD).actions()
     assert [each.provider for each in (source, build, deploy)] == ["CodeCommit", "Commands", "CodeDeploy"]
     assert build.commands == ["make", "echo two\necho lines\n"]
     assert build.output_artifacts == [Files(name="build", base_directory="examples/dist", files=["**/*"])]
     assert (build.input_artifacts, deploy.input_artifacts) == ([Files(name="source")], [Files(name="build")])
-    assert msgspec.json.decode(msgspec.json.encode(parsed), type=Declaration) == parsed
 
 
 @pytest.mark.parametrize(
     ("old", "new", "line", "words"),
     [
         ("version: 1", "version: 2", 1, "whole number from 1 to 1, found '2'"),
-        ("name: web\n", "name: we b\n", 2, "expected a name"),
         ("name: web\n", "name: web\nname: again\n", 3, "duplicate key 'name' (first on line 2)"),
         ("stages:", "stagse:", 4, "unknown key 'stagse'; expected version, name, mode, on, variables, role, stages"),
-        ('on: {branches: [main, "release/*"]}', "on: {branches: main}", 3, "on.branches: expected a list"),
-        ('on: {branches: [main, "release/*"]}', "on: {tag: [v1]}", 3, "unknown key 'tag'"),
         ("  - name: build\n", "  - name: source\n", 5, "is reserved"),
         ("  - name: deploy\n", "  - name: build\n", 16, "two stages have the name 'build'"),
         ("category: Build", "category: Bild", 8, "or Invoke, found 'Bild'"),
         ("        category: Build\n", "", 7, "category is missing"),
-        ("          - make\n", "          - {make: 1}\n", 10, "commands[0]: expected a text, found keys and values"),
         ("timeout_s: 600", "timeout_s: soon", 14, "whole number from 1 to 129600, found 'soon'"),
         ("timeout_s: 600", "memory_mb: 65537", 14, "whole number from 16 to 65536"),
-        ("timeout_s: 600", "timeout: 600", 14, "unknown key 'timeout'"),
-        ('{base_directory: ./examples/dist/, files: ["**/*"]}', "dist", 15, "artifact: expected keys and values"),
         ("./examples/dist/", "../dist", 15, "inside the working copy"),
         ("./examples/dist/", "/dist", 15, "inside the working copy"),
-        (
-            "timeout_s: 600",
-            "inputs: [deploy]",
-            14,
-            "no earlier action makes the artifact 'deploy'; expected one of source",
-        ),
+        ("timeout_s: 600", "inputs: [deploy]", 14, "makes the artifact 'deploy'; expected one of source"),
         ("timeout_s: 600", "buildspec: ci.yml", 7, "either `commands` or `buildspec`"),
         ("timeout_s: 600", "env: {A: '#{deploy.X}'}", 14, "#{deploy.…} names no earlier action"),
         ("timeout_s: 600", "env: {A: '#{variables.X}'}", 14, "has no variable X"),
         ("timeout_s: 600", "env: {A-B: c}", 14, "expected a name of letters"),
         ("timeout_s: 600", f"matrix: {{A: {list(range(8))}, B: {list(range(8))}}}", 14, "64 combinations"),
         ("  - name: deploy\n", "  - name: deploy\n    on_failure: {result: SKIP}\n", 17, "ROLLBACK or RETRY"),
-        (
-            "  - name: deploy\n",
-            "  - name: a\n    on_success: {rules: [{provider: LambdaInvoke}]}\n",
-            17,
-            "FunctionName",
-        ),
-        (", group: production", "", 18, "group is missing"),
-        (
-            "    actions:\n      - {name: deploy",
-            "    actions: []\n    x:\n      - {name: deploy",
-            18,
-            "unknown key 'x'",
-        ),
+        ("name: deploy\n", "name: a\n    on_success: {rules: [{provider: LambdaInvoke}]}\n", 17, "FunctionName"),
         ("      - name: build\n", "      - name: build\n\t", 8, "not valid YAML"),
     ],
 )

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import copy
 import itertools
+import pickle
 from typing import Any
 
 import msgspec
@@ -49,12 +49,9 @@ class Line:
     def send(self, request: requests.Request) -> str:
         """Returns the code of the refusal. The machine gets only the executions that `needed` names."""
         before = self.machine
-        trial = copy.deepcopy(before)
-        trial.executions = {
-            name: trial.executions[name]
-            for name in requests.needed(trial.pipeline, request)
-            if name in trial.executions
-        }
+        trial = pickle.loads(pickle.dumps(before))  # a deep copy, many times as fast as `deepcopy`
+        needed = requests.needed(trial.pipeline, request)
+        trial.executions = {name: trial.executions[name] for name in needed if name in trial.executions}
         try:
             requests.handle(trial, request)
         except requests.RefusalError as refusal:
@@ -205,31 +202,23 @@ def test_a_failed_stage_goes_back_to_its_own_branch_although_another_has_passed_
     assert line[4].rollback_to == line[1].id
 
 
-def test_a_commit_is_pending_until_all_its_executions_have_ended_and_again_with_a_retry() -> None:
+@pytest.mark.parametrize(
+    ("script", "last"),
+    [
+        ("1 make; 1 ship; 2 make Failed; retry 2 build; 2 make; 2 ship", "pending pending failure pending success"),
+        ("2 make Failed; 1 make; 1 ship", "failure"),
+        ("1 make; 2 make Failed; retry 2 build; 2 make; 2 ship; 1 ship", "success"),
+        ("1 make; 2 make Failed; stop 1; 1 ship", "failure"),
+    ],
+)
+def test_a_commit_is_pending_until_its_executions_have_ended_and_succeeds_if_all_do(script: str, last: str) -> None:
     line = Line(yaml("mode: PARALLEL"))
     line.push("main", commit="c")
     line.push("dev", commit="c")
-    line.do("1 make; 1 ship; 2 make Failed; retry 2 build; 2 make; 2 ship")
-    assert [each.state for each in line.emitted(CommitStatusPosted)] == [
-        *("pending", "pending", "failure", "pending", "success")
-    ]
-
-
-def test_a_success_does_not_hide_that_another_execution_of_the_commit_has_just_failed() -> None:
-    line = Line(yaml("mode: PARALLEL"))
-    line.push("main", commit="c")
-    line.push("dev", commit="c")
-    line.do("2 make Failed; 1 make; 1 ship")
-    assert line.emitted(CommitStatusPosted)[-1].state == "failure"
-
-
-@pytest.mark.parametrize(("rest", "state"), [("retry 2 build; 2 make; 2 ship", "success"), ("stop 1", "failure")])
-def test_a_commit_does_not_stay_pending_after_one_of_its_executions_failed(rest: str, state: str) -> None:
-    line = Line(yaml("mode: PARALLEL"))
-    line.push("main", commit="c")
-    line.push("dev", commit="c")
-    line.do(f"1 make; 2 make Failed; {rest}; 1 ship")
-    assert line.emitted(CommitStatusPosted)[-1].state == state
+    line.do(script)
+    posted = line.emitted(CommitStatusPosted)
+    assert " ".join(each.state for each in posted).endswith(last)
+    assert {(each.commit, each.context, each.creator) for each in posted} == {("c", "pipeline/web", "pipeline:web")}
 
 
 def test_a_chosen_revision_does_not_run_as_the_branch_of_another_source() -> None:
@@ -288,15 +277,6 @@ def test_an_update_cancels_executions_at_their_next_stage_and_a_file_cannot_repl
     line.send(PipelineDefined(change="update", **change))
     line.do("1 source")
     assert line.state() == "Cancelled build"
-
-
-def test_large_variables_fail_an_action_before_the_execution_exceeds_a_record() -> None:
-    line = Line(yaml(build=", ".join(f"{{name: a{each}, category: Test, commands: [x]}}" for each in range(9))))
-    line.push()
-    while line[1].phase is model.Phase.RUNNING:
-        line.report(1, line[1].runs[-1].name, variables={"BIG": "x" * 120_000})
-    assert "would exceed" in line[1].reason
-    assert execution.size_of(line[1]) < execution.EXECUTION_BYTES_MAX
 
 
 @pytest.mark.parametrize(

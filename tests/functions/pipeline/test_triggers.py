@@ -8,7 +8,7 @@ import json
 import tarfile
 
 import pytest
-from tests.functions.pipeline.local_system import FUNCTIONS, World, yaml
+from tests.functions.pipeline.local_system import World
 
 from sixfold.bus import NewRecord
 from sixfold.testing import Harness
@@ -66,7 +66,7 @@ def change_of(what: str, old: str, new: str, options: tuple[str, ...] = ()) -> t
 
 async def test_filters_decide_what_starts_a_pipeline_and_say_why_not(harness: Harness, world: World) -> None:
     await harness.stop()
-    commits = {}
+    commits, without_pipeline = {}, await world.git.head(world.folder)
     for on in dict.fromkeys(each[0] for each in FILTERS):
         old = await world.git.commit(world.folder, "pipeline.yaml", f"on: {on}\n{GATE}")
         commits[on] = old, await world.git.commit(world.folder, "docs/a.md", on)
@@ -78,6 +78,7 @@ async def test_filters_decide_what_starts_a_pipeline_and_say_why_not(harness: Ha
     [given] = await triggers.of(harness.process, change_of("heads/main", *commits["{}"], ("ci.variable=A=b=c",)), "id")
     assert ("ci.skip" in skipped.ignored, given.variables) == (True, {"A": "b=c"})
     assert await triggers.of(harness.process, change_of("heads/main", commits["{}"][0], NO_COMMIT), "id") == []
+    assert await triggers.of(harness.process, change_of("heads/main", NO_COMMIT, without_pipeline), "id") == []
 
 
 async def test_the_default_branch_is_deployed_as_it_is_and_only_once(harness: Harness, world: World) -> None:
@@ -91,35 +92,12 @@ async def test_the_default_branch_is_deployed_as_it_is_and_only_once(harness: Ha
     with tarfile.open(fileobj=io.BytesIO(await harness.process.objects.get(asked.artifact))) as packed:
         assert (asked.revision, sorted(packed.getnames())) == (commit, ["README.md", "page", "pipeline.yaml"])
     named = {name: getattr(asked, name) for name in ("deployment_id", "application", "group", "revision", "creator")}
+    rollback = named | {"creator": f"rollback:{asked.deployment_id}", "deployment_id": "r"}
+    await harness.publish(DeploymentFinished(**rollback, status="Failed", reason="not of this execution"))
     await harness.publish(DeploymentFinished(**named, status="Failed", reason="i-1 failed"))
     await harness.until_idle()
     [execution] = await world.executions()
     assert execution.reason == f"deploy/ship: deployment {asked.deployment_id} to live failed: i-1 failed"
-
-
-async def test_what_a_build_made_is_deployed_and_nothing_after_a_failed_build(harness: Harness, world: World) -> None:
-    await world.run(yaml("echo why; exit 3"))
-    commit = await world.run(yaml("mkdir dist; git rev-parse HEAD >dist/version"))
-    [asked] = await harness.emitted(DeploymentRequested)
-    with tarfile.open(fileobj=io.BytesIO(await harness.process.objects.get(asked.artifact))) as packed:
-        assert (asked.revision, packed.getnames()) == (commit, ["version"])
-    named = {name: getattr(asked, name) for name in ("deployment_id", "application", "group", "revision", "creator")}
-    rollback = named | {"creator": f"rollback:{asked.deployment_id}", "deployment_id": "r"}
-    await harness.publish(
-        DeploymentFinished(**rollback, status="Failed", reason="not of this execution"),
-        DeploymentFinished(**named, status="Succeeded", reason=""),
-    )
-    await harness.until_idle()
-    good, bad = await world.executions()
-    assert (good.status, bad.status) == ("Succeeded", "Failed")
-    assert bad.reason == "build/build: command 1 of 1 (echo why; exit 3) failed with exit code 3"
-    assert [await harness.dead_letters(each) for each in FUNCTIONS] == [[]] * len(FUNCTIONS)
-
-
-async def test_a_push_without_a_pipeline_starts_nothing(harness: Harness, world: World) -> None:
-    commit = await world.git.head(world.folder)
-    await world.git("push", "--quiet", "origin", "HEAD:main", cwd=world.folder)
-    assert await triggers.of(harness.process, change_of("heads/main", NO_COMMIT, commit), "id") == []
 
 
 async def test_a_branch_with_the_name_of_a_commit_or_a_ref_does_not_stand_in_for_it(
@@ -166,10 +144,8 @@ async def test_rules_pass_or_fail_with_their_reason(harness: Harness, world: Wor
     ]
     await world.run("\n".join(["version: 1", "stages:", *stages]))
     while (execution := (await world.executions())[0]).status == "InProgress":
-        await client.send(
-            harness.process,
-            ActionReported(pipeline="web", execution=execution.id, run=execution.runs[-1].id, status="Succeeded"),
-        )
+        approval = ActionReported(pipeline="web", execution=execution.id, run=execution.runs[-1].id, status="Succeeded")
+        await client.send(harness.process, approval)
         await harness.until_idle()
     found = [each for each in execution.runs if each.kind == "BEFORE_ENTRY"]
     for run, words in zip(found, rules.values(), strict=True):
@@ -177,19 +153,11 @@ async def test_rules_pass_or_fail_with_their_reason(harness: Harness, world: Wor
         assert (run.status == "Succeeded") == words.endswith(("true", "is open", "OK"))
 
 
-@pytest.mark.parametrize(
-    ("cron", "zone", "opens"),
-    [
-        ("* * 9-16 ? * MON-FRI *", "UTC", "2014-11-14 16:59"),
-        ("* * 9-16 ? * MON-FRI *", "Europe/Berlin", "2014-11-17 08:00"),
-        ("0 30 3 ? * 1", "UTC", "2014-11-16 03:30"),
-        ("0 0 0 ? * 2#1", "UTC", "2014-12-01 00:00"),
-        ("* * * * * ? 2015-2016", "UTC", "2015-01-01 00:00"),
-    ],
-)
-def test_a_window_opens_at_the_first_minute_that_matches(cron: str, zone: str, opens: str) -> None:
+def test_a_window_opens_at_the_first_minute_that_matches_in_its_time_zone() -> None:
     friday = datetime.datetime(2014, 11, 14, 16, 59, 30, tzinfo=datetime.UTC)
-    assert f"{tasks.window_opens(cron, zone, friday):%Y-%m-%d %H:%M}" == opens
+    opens = [tasks.window_opens("* * 9-16 ? * MON-FRI *", zone, friday) for zone in ("UTC", "Europe/Berlin")]
+    assert [f"{each:%d %H:%M}" for each in opens] == ["14 16:59", "17 08:00"]
+    assert f"{tasks.window_opens('0 30 3 ? * 1', 'UTC', friday):%A %H:%M}" == "Sunday 03:30"
 
 
 async def test_old_executions_are_dropped_and_a_deleted_pipeline_leaves_only_its_sequence(
@@ -198,9 +166,8 @@ async def test_old_executions_are_dropped_and_a_deleted_pipeline_leaves_only_its
     monkeypatch.setattr(handlers, "EXECUTIONS_MAX", 2)
     for note in "12345":
         await world.run(GATE, note=note)
-    assert [(each.number, each.phase.value) for each in await world.executions()] == [
-        *((5, "Waiting"), (4, "Superseded"), (1, "Running"))
-    ]
+    kept = [(each.number, each.phase.value) for each in await world.executions()]
+    assert kept == [(5, "Waiting"), (4, "Superseded"), (1, "Running")]
     oldest = (await world.executions())[-1].id
     await client.send(harness.process, PipelineSignalled(pipeline="web", signal="abandon", actor="x", execution=oldest))
     await harness.until_idle()

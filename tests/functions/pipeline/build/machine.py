@@ -8,50 +8,36 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
-import socket
 import sys
+import tarfile
 import uuid
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
+from io import BytesIO
 from pathlib import Path
 from typing import Any
 
 import msgspec
-import uvicorn
-from tests.functions.git.git_client import Git
+from tests.functions.git import local_server
+from tests.functions.pipeline.local_system import Checkout, harness, role
 from tests.support.waiting import eventually
 
 from sixfold import clock
-from sixfold.capability import discover, events_of
-from sixfold.files import credentials
-from sixfold.gateway.app import create_app
-from sixfold.testing import Harness
-from sixfold_events.types.iam import RoleDefined
 from sixfold_events.types.pipeline import ActionReported, Artifact, BuildRequested, Origin
 from sixfold_functions import sandbox
-from sixfold_functions.git import catalog as git_catalog
-from sixfold_functions.git.client import GitRepositories
-from sixfold_functions.iam import topics as iam_topics
 from sixfold_functions.iam.capability import capability as iam
 from sixfold_functions.pipeline.build import build_user, folders, handlers, logs
 from sixfold_functions.pipeline.model import IN_PROGRESS, Action, BuildOptions, Files, TypeId, Work
-from sixfold_functions.pipeline.topics import TOPICS
 
-EVENTS = [cls for each in discover() if each.name in ("git", "iam", "pipeline") for cls in events_of(each)]
 ROLE = "arn:aws:iam::000000000000:role/builder"
 WAIT = "touch begun; while [ ! -e go ]; do sleep 0.02; done"
 """A command that runs until the test creates the file `go`."""
 
 
 @dataclass
-class Machine:
+class Machine(Checkout):
     """Builds commits of the repository `web`."""
 
-    harness: Harness
-    git: Git
-    folder: Path
-    """A working copy of `web`."""
     commit: str = ""
 
     async def push(self, files: dict[str, str], branch: str = "main") -> str:
@@ -117,6 +103,10 @@ class Machine:
     async def log(self, run: str) -> str:
         return b"".join([chunk async for chunk in logs.follow(self.harness.process, run)]).decode()
 
+    async def names_in(self, artifact: Artifact) -> list[str]:
+        with tarfile.open(fileobj=BytesIO(await self.harness.process.objects.get(artifact.digest))) as archive:
+            return archive.getnames()
+
     async def waiting(self, work: Work) -> Path:
         """The working copy of a build, once it runs `WAIT`."""
         folder = folders.of_run(self.harness.data_dir, work.run) / folders.FILES / "work"
@@ -125,65 +115,25 @@ class Machine:
 
     async def allow(self, *actions: str, **statement: Any) -> None:
         """Defines `ROLE`, which trusts the pipeline `web`."""
+        statements = [{"Action": list(actions), "Resource": "*"} | statement] if actions else []
+        await self.harness.publish(role("builder", *statements))
 
-        def document(**statement: Any) -> str:
-            return json.dumps({"Version": "2012-10-17", "Statement": {"Effect": "Allow", **statement}})
-
-        source = {"ArnLike": {"aws:SourceArn": "arn:aws:codepipeline:*:*:web"}}
-        trust = document(Principal={"Service": "codepipeline.amazonaws.com"}, Action="sts:AssumeRole", Condition=source)
-        policies = {"own": document(**{"Action": list(actions), "Resource": "*"} | statement)} if actions else {}
-        named: dict[str, Any] = {"entry": "role/builder", "name": "builder", "role_id": "AROABUILDER"}
-        await self.harness.publish(
-            RoleDefined(**named, trust_policy=trust, policies=policies, defined_at_ms=0, created_at_ms=0)
-        )
-
-    @contextlib.asynccontextmanager
-    async def gateway(self) -> AsyncIterator[int]:
-        """The port of a gateway with IAM and STS."""
-        process = self.harness.process
-        with socket.create_server(("127.0.0.1", 0)) as listener:
-            port = listener.getsockname()[1]
-            url = f"http://127.0.0.1:{port}"
-            (process.data_dir / "gateway.json").write_text(json.dumps({"url": url}))
-            server = uvicorn.Server(uvicorn.Config(create_app(process, [iam], url), log_level="warning"))
-            task = asyncio.create_task(server.serve([listener]))
-            try:
-                await eventually(lambda: server.started, "the gateway serves")
-                yield port
-            finally:
-                server.should_exit = True
-                await task
-
-
-def harness(data_dir: Path, *, builds: bool = True) -> Harness:
-    functions, topics = [handlers.build] * builds, [*TOPICS, *iam_topics.topics]
-    return Harness(
-        *functions,
-        data_dir=data_dir,
-        clock=clock.SystemClock(),
-        events=EVENTS,
-        topics=(*topics, git_catalog.STORE.topic),
-    )
+    def gateway(self) -> contextlib.AbstractAsyncContextManager[str]:
+        """The URL of a gateway with IAM and STS."""
+        return local_server.gateway(self.harness.process, iam)
 
 
 @contextlib.asynccontextmanager
 async def started(folder: Path, *, builds: bool = True) -> AsyncIterator[Machine]:
     """A machine whose data folder is `folder/data`."""
-    data_dir, home = folder / "data", folder / "home"
-    for each in (data_dir, home):
-        each.mkdir()
-    credentials.bootstrap(data_dir)
-    async with harness(data_dir, builds=builds) as running:
-        git = Git(home, data_dir)
-        path = await GitRepositories(data_dir).create("web")
-        machine = Machine(running, git, await git.working_copy("work", str(path)))
-        machine.commit = await git.head(machine.folder)
+    async with Machine.started(folder, *[handlers.build] * builds) as machine:
+        machine.commit = await machine.git.head(machine.folder)
         await machine.push({})
         yield machine
 
 
 async def main(data_dir: Path) -> None:
-    async with harness(data_dir):
+    async with harness(data_dir, handlers.build):
         await asyncio.Event().wait()
 
 

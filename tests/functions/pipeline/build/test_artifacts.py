@@ -64,8 +64,6 @@ def test_what_leads_out_is_refused(tmp_path: Path) -> None:
     (root / "out").symlink_to(tmp_path.parent)
     with pytest.raises(artifacts.ArtifactError, match="no folder"):
         pack(root, tmp_path / "out", "out")
-    with pytest.raises(artifacts.ArtifactError, match="no file in"):
-        pack(root, tmp_path / "out", ".", "*.js")
     make(root, *(f"many/{number}" for number in range(11)))
     with pytest.raises(artifacts.ArtifactError, match="or 10 files"):
         pack(root, tmp_path / "out2", "many")

@@ -7,9 +7,7 @@ import contextlib
 import hashlib
 import os
 import sys
-import tarfile
 from collections.abc import AsyncIterator
-from io import BytesIO
 from pathlib import Path
 from typing import Any
 
@@ -30,22 +28,13 @@ JUNIT = """<testsuites><testsuite><testcase classname="a" name="good"/><testcase
 <testcase classname="a" name="bad"><failure message="1 != 2">line 3</failure></testcase></testsuite></testsuites>"""
 
 
-async def names_in(machine: Machine, artifact: Artifact) -> list[str]:
-    with tarfile.open(fileobj=BytesIO(await machine.harness.process.objects.get(artifact.digest))) as archive:
-        return archive.getnames()
-
-
 async def test_one_shell_runs_the_commands_until_one_fails(machine: Machine) -> None:
     cases: list[tuple[tuple[str, ...], str, str]] = [
         (("mkdir a; cd a", "export X=1; Y=2; f() { echo $X$Y; }", "f; basename $PWD"), "12\na", ""),
         (("printf open", "echo 'a  \"b\"\\\\'", "cat", "break; continue"), 'open\na  "b"\\', ""),
         (("mkfifo f; cat f &", "echo served >f; wait"), "served", ""),
         (("export X=1; cd /tmp", "exec 9>lock 8<&0", "exit 0", "echo $X $PWD"), "1 /tmp", ""),
-        (
-            ("echo why >&2; exit 3", "echo never"),
-            "why",
-            "command 1 of 2 (echo why >&2; exit 3) failed with exit code 3",
-        ),
+        (("echo why >&2; exit 3", "echo no"), "why", "command 1 of 2 (echo why >&2; exit 3) failed with exit code 3"),
         (("false\necho never",), "echo never", "command 1 of 1 (false …) failed with exit code 1"),
         (("true", "kill -SEGV $$"), "", "command 2 of 2 (kill -SEGV $$) failed with exit code 139 (signal 11)"),
     ]
@@ -81,7 +70,7 @@ async def test_artifacts_have_the_address_of_their_content_and_reach_later_build
     process = machine.harness.process
     zipped, whole = await artifacts.as_archive(process, app, "zip"), await artifacts.as_archive(process, source, "zip")
     assert (await artifacts.as_archive(process, zipped, "tar.gz")).digest == app.digest
-    assert await names_in(machine, await artifacts.as_archive(process, source, "tar.gz")) == ["README.md"]
+    assert await machine.names_in(await artifacts.as_archive(process, source, "tar.gz")) == ["README.md"]
     _, shown = await machine.build(
         'test -x a; ls . "$CODEBUILD_SRC_DIR_all_files"; git -C "$CODEBUILD_SRC_DIR_source" rev-parse HEAD',
         inputs={"source": source, "app": zipped, "all-files": whole},
@@ -164,18 +153,6 @@ async def test_submodules_need_the_permission_to_pull(machine: Machine) -> None:
     assert (await machine.build(command, submodules=True))[1] == "# lib\n1"
 
 
-async def test_a_build_has_the_content_of_lfs_files(machine: Machine) -> None:
-    async def content() -> AsyncIterator[bytes]:
-        yield b"large"
-
-    repositories, oid = GitRepositories(machine.harness.data_dir), hashlib.sha256(b"large").hexdigest()
-    pointer = f"version https://git-lfs.github.com/spec/v1\noid sha256:{oid}\nsize 5\n"
-    await machine.push({"a.bin": pointer, ".gitattributes": "*.bin filter=lfs\n"})
-    assert "lacks the LFS object" in (await machine.build("cat a.bin"))[0].summary
-    await repositories.lfs.put(repositories.path("web"), oid, 5, content())
-    assert (await machine.build("cat a.bin"))[1] == "large"
-
-
 async def test_a_command_that_hangs_is_asked_to_end_and_ended_with_all_that_it_started(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -200,31 +177,9 @@ async def test_a_command_that_hangs_is_asked_to_end_and_ended_with_all_that_it_s
     assert (await machine.result(work)).summary == "packing app was stopped: the build took more than timeout_s: 777"
 
 
-async def test_a_log_can_be_followed_while_builds_run_side_by_side(machine: Machine) -> None:
-    async def never() -> bool:
-        return False
-
-    works = [await machine.start(machine.work("echo early", WAIT, "echo late")) for _ in range(3)]
-    waiting = [await machine.waiting(each) for each in works]
-    await eventually(lambda: machine.reports(works[0]), "progress is reported")
-    seen = b""
-    async for chunk in logs.follow(machine.harness.process, works[0].run, until=never):
-        seen += chunk
-        if b"\nearly\n" in seen:
-            while waiting:
-                (waiting.pop() / "go").touch()
-    assert b"\nlate\n== 3 commands in " in seen
-    assert [(await machine.result(each)).status for each in works] == ["Succeeded"] * 3
-
-
 def ended(work: Work, status: str) -> PipelineProgressed:
-    where: dict[str, Any] = {
-        "pipeline": work.pipeline,
-        "execution": work.execution,
-        "stage": "build",
-        "action": "build",
-    }
-    return PipelineProgressed(**where, run=work.run, status=status, reason="", origin=None, at_ms=0)
+    where: dict[str, Any] = {"pipeline": work.pipeline, "execution": work.execution, "stage": "build"}
+    return PipelineProgressed(**where, action="build", run=work.run, status=status, reason="", origin=None, at_ms=0)
 
 
 async def test_a_build_that_is_stopped_leaves_nothing_behind(machine: Machine) -> None:

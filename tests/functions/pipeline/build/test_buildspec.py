@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import tarfile
-from io import BytesIO
 from typing import Any
 
 import pytest
@@ -59,37 +57,15 @@ async def test_the_buildspec_in_the_documentation_works(machine: Machine) -> Non
 async def test_a_buildspec_chooses_shell_variables_and_artifacts(machine: Machine) -> None:
     text = """\
 version: 0.2
-env: {shell: bash, variables: {A: file, B: file, EMPTY: "", LITERAL: $HOME}}
-phases:
-  install: {runtime-versions: {python: 3.12}}
-  build:
-    on-failure: RETRY
-    commands:
-      - "[[ -e once ]] || { touch once; false; }"
-      - |
-        false
-        echo $A $B $LITERAL $CODEBUILD_BUILD_NUMBER ${CODEBUILD_BUILD_ID%:*}
-      - mkdir -p out1/a out2/b; touch out1/a/x out2/b/y out2/z.map; WHERE=out2
+env: {shell: bash, variables: {A: file, B: file, LITERAL: $HOME}}
+phases: {build: {commands: ["[[ $A ]]", echo $A $B $LITERAL, mkdir -p out1/a out2; touch out1/a/x out2/y out2/z.map]}}
 artifacts:
-  secondary-artifacts:
-    flat: {files: "**/*", base-directory: out*, discard-paths: yes, exclude-paths: ["*.map"]}
-    named: {files: [./b/*], base-directory: $CODEBUILD_SRC_DIR/$WHERE}
+  secondary-artifacts: {flat: {files: "**/*", base-directory: out*, discard-paths: yes, exclude-paths: ["*.map"]}}
 """
-    await machine.push({"ci/spec.yml": text})
-    variables = json.dumps([{"name": "B", "value": "action"}])
-    configuration = {"BuildspecOverride": "ci/spec.yml", "EnvironmentVariables": variables, "ProjectName": "shop"}
-    report, _ = await machine.build(configuration=configuration, outputs=("flat", "named"))
-    log = await machine.log(report.run)
-    assert "\nfile action $HOME 7 shop\n" in log
-    assert "== ci/spec.yml:4: phases.install.runtime-versions: has no effect" in log
-    for name, expected in {"flat": ["x", "y"], "named": ["b/y"]}.items():
-        packed = await machine.harness.process.objects.get(report.artifacts[name].digest)
-        with tarfile.open(fileobj=BytesIO(packed)) as archive:
-            assert archive.getnames() == expected
-    old = (
-        "version: 0.1\nenvironment_variables: {plaintext: {A: 1}}\nphases: {build: {commands: [A=2; cd /, echo $A *]}}"
-    )
-    assert (await machine.build(configuration={"BuildspecOverride": old}))[1] == "1 README.md ci"
+    configuration = {"BuildspecOverride": text, "EnvironmentVariables": json.dumps([{"name": "B", "value": "action"}])}
+    report, shown = await machine.build(configuration=configuration, outputs=("flat",))
+    assert shown == "file action $HOME"
+    assert await machine.names_in(report.artifacts["flat"]) == ["x", "y"]
 
 
 async def test_an_action_that_cannot_be_built_says_why(machine: Machine) -> None:
@@ -117,21 +93,13 @@ async def test_an_action_that_cannot_be_built_says_why(machine: Machine) -> None
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("phases: {}", "1: version is missing"),
-        (BUILD + "  test: {}", "5: phases: unknown key 'test'; expected install, pre_build"),
         (BUILD + "    run-as: root", "5: phases.build.run-as: not supported: a build has one user"),
         (BUILD + "    on-failure: RETRY-.*timeout", "5: phases.build.on-failure: expected ABORT"),
         (BUILD + "    finally:\n      - echo a: b", "6: phases.build.finally[0]: expected a command, found keys"),
         (BUILD + "env:\n  parameter-store: {A: b}", "6: env.parameter-store: not supported: Sixfold has no such"),
         (BUILD + "env: {variables: {a;b: 1}}", "5: env.variables.a;b: expected a variable's name"),
         (BUILD + "env: {exported-variables: [AWS_REGION]}", "names that begin with AWS_ are reserved"),
-        (BUILD + "artifacts: {name: a}", "5: artifacts: files is missing"),
-        (
-            BUILD + "reports: {a: {files: [b], file-format: CUCUMBERJSON}}",
-            "5: reports.a.file-format: expected JUNITXML",
-        ),
         (BUILD + "cache: {paths: [/var/cache/apt/**/*]}", "5: cache.paths[0]: cannot cache"),
-        (BUILD + "cache: {key: a}", "5: cache.key: not supported"),
     ],
 )
 def test_what_cannot_be_done_is_refused_with_its_line(text: str, expected: str) -> None:

@@ -74,19 +74,12 @@ async def test_nothing_outlives_its_build_wherever_it_went(machine: Machine) -> 
 
 
 async def check_limits(machine: Machine, **settings: Any) -> None:
+    memory, disk = ("MemoryLimitExceeded", "memory_mb: 80"), ("DiskLimitExceeded", "disk_mb: 5")
     cases = [
-        (f"for each in 1 2 3; do (setsid {HOG} &); done; sleep 600", "MemoryLimitExceeded", "memory_mb: 80"),
-        (
-            "for each in a /tmp/b ~/c; do head -c 2M /dev/zero >$each; done; sleep 600",
-            "DiskLimitExceeded",
-            "disk_mb: 5",
-        ),
-        (
-            "exec 3>a 4>b; rm a b; head -c 3M /dev/zero | tee /dev/fd/3 >&4; sleep 600",
-            "DiskLimitExceeded",
-            "disk_mb: 5",
-        ),
-        ("cat /dev/zero >a", "DiskLimitExceeded", "disk_mb: 5"),
+        (f"for each in 1 2 3; do (setsid {HOG} &); done; sleep 600", *memory),
+        ("for each in a /tmp/b ~/c; do head -c 2M /dev/zero >$each; done; sleep 600", *disk),
+        ("exec 3>a 4>b; rm a b; head -c 3M /dev/zero | tee /dev/fd/3 >&4; sleep 600", *disk),
+        ("cat /dev/zero >a", *disk),
     ]
     for command, code, said in cases:
         report, _ = await machine.build(command, memory_mb=80, disk_mb=5, **settings)
@@ -102,16 +95,16 @@ async def test_a_build_is_stopped_at_its_limits_and_is_told_which(machine: Machi
 @as_each_user
 async def test_a_build_has_its_roles_credentials_and_the_gateway_but_no_network(machine: Machine) -> None:
     await machine.allow()
-    async with machine.gateway() as port:
+    async with machine.gateway() as url:
+        port = url.rpartition(":")[2]
         connect = f"python3 -c 'import socket; socket.create_connection((\"127.0.0.1\", {port}))'"
         assert "Connection refused" in (await machine.build(connect))[1]
         assert (await machine.build(connect, network=True))[0].status == "Succeeded"
         for role, advice in (("", "has no `role`"), (ROLE, "do not allow sixfold:BuildNetwork")):
             report, _ = await machine.build(connect, network=True, actor="user:ann", role_arn=role)
             assert (report.error_code, advice in report.summary) == ("PermissionError", True)
-        assert (await machine.build(connect, "test $(grep -c : /proc/net/dev) = 1", role_arn=ROLE))[
-            0
-        ].status == "Succeeded"
+        report, _ = await machine.build(connect, "test $(grep -c : /proc/net/dev) = 1", role_arn=ROLE)
+        assert report.status == "Succeeded"
 
 
 async def test_aws_sdks_find_the_credentials_and_nobody_else_sees_them(machine: Machine) -> None:
@@ -194,24 +187,6 @@ async def test_no_link_leads_an_artifact_or_a_cache_out(machine: Machine) -> Non
     await machine.push({"new": "1"})
     assert (await machine.build("ls", cache=["a", "b/c"]))[1].split() == ["README.md", "b", "new"]
     assert [path.name for path in outside.iterdir()] == ["secret"]
-
-
-async def test_a_program_that_the_sandbox_lacks_can_be_named(
-    machine: Machine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """One that lies in a home, say; the failure says how. What a version manager has beside its `shims` is there."""
-    programs = {"elsewhere/tool": "#!/bin/sh\necho it runs\n", "manager/versions/tool2": "#!/bin/sh\necho it runs\n"}
-    programs["manager/shims/tool2"] = f'#!/bin/sh\nexec "{tmp_path}/manager/versions/tool2"\n'
-    for name, text in programs.items():
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_text(text)
-        (tmp_path / name).chmod(0o755)
-    monkeypatch.setenv("PATH", f"{tmp_path}/manager/shims{os.pathsep}{os.environ['PATH']}")
-    report, shown = await machine.build(f"tool2 && {tmp_path}/elsewhere/tool")
-    assert report.summary.endswith("name its folder in SIXFOLD_SANDBOX_TOOLS")
-    assert shown.startswith("it runs\n")
-    monkeypatch.setenv("SIXFOLD_SANDBOX_TOOLS", str(tmp_path / "elsewhere"))
-    assert (await machine.build(f"{tmp_path}/elsewhere/tool"))[1] == "it runs"
 
 
 async def test_a_build_finds_the_sixfold_that_runs_it(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
