@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, cast
 
 from tests.support.waiting import becomes
 
-from sixfold import Context, Event, function
+from sixfold import Batch, BatchContext, Context, Event, PermanentError, TemporaryError, function
 from sixfold.bus import Bus, NewRecord, TopicSpec
 from sixfold.bus.base import Header
 from sixfold.clock import Clock, SystemClock
@@ -66,6 +67,36 @@ def noting(handled: list[int], **options: Any) -> AnyFunction:
         handled.append(order.number)
 
     return function(**{"on": Order, **options})(note)
+
+
+@function(on=Order, emits=[Bill])
+async def billing(order: Order, ctx: Context) -> None:
+    """Emits a bill for each order. Fails for good at a negative number."""
+    if order.number < 0:
+        raise PermanentError("a negative number")
+    ctx.emit(Bill(number=order.number))
+
+
+def batched(single: AnyFunction, size: int = 10, window_s: float = 0) -> AnyFunction:
+    """The same function for batches. It reports the records for which `single` raises one of Sixfold's errors."""
+
+    async def handle(events: list[Any], ctx: BatchContext) -> None:
+        for index, event in enumerate(events):
+            try:
+                await single(event, ctx[index])
+            except (TemporaryError, PermanentError) as error:
+                ctx.fail(index, error)
+
+    return dataclasses.replace(single, handler=handle, batch=Batch(size=size, window_s=window_s))
+
+
+async def billed(harness: Harness) -> list[int]:
+    """Sorted numbers of all bills."""
+    return sorted(bill.number for bill in await harness.emitted(Bill))
+
+
+def logged(logs: Sequence[Any], action: str) -> list[Any]:
+    return [log for log in logs if log.get("action") == action]
 
 
 class StoredRows:

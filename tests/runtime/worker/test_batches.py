@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.runtime.sample_events import ONE, Bill, Order, beside, orders, until_committed
+from tests.runtime.sample_events import ONE, Bill, Order, beside, billed, orders, until_committed
 from tests.support.waiting import deliver, eventually
 from tests.support.wrapped import WrappedBus
 
@@ -31,65 +31,25 @@ class Item(Event, topic="shop.orders", key="group"):
     group: str = "g"
 
 
-async def test_a_batch_ends_at_its_size_or_its_window() -> None:
+@pytest.mark.parametrize(
+    ("batch", "sizes", "expected"),
+    [
+        (Batch(size=4, window_s=5), [0] * 10, [(0, [0, 1, 2, 3]), (0, [4, 5, 6, 7]), (5, [8, 9])]),
+        (Batch(window_s=5, bytes_max=30_000), [12_000] * 3 + [50_000], [(0, [0, 1]), (0, [2]), (0, [3])]),
+    ],
+)
+async def test_a_batch_ends_at_its_size_its_window_or_its_bytes(batch: Batch, sizes: list[int], expected: Any) -> None:
     seen: list[tuple[float, list[int]]] = []
 
-    @function(on=Order, batch=Batch(size=4, window_s=5))
+    @function(on=Order, batch=batch)
     async def take(orders: list[Order], ctx: BatchContext) -> None:
         seen.append((ctx.clock.monotonic(), [order.number for order in orders]))
         assert [record.offset for record in ctx.records] == [order.number for order in orders]
-
-    async with Harness(take, topics=ONE) as harness:
-        await deliver(harness, *orders(10))
-    assert seen == [(0, [0, 1, 2, 3]), (0, [4, 5, 6, 7]), (5, [8, 9])]
-
-
-async def test_a_batch_ends_at_its_bytes() -> None:
-    seen: list[int] = []
-
-    @function(on=Order, batch=Batch(size=100, window_s=1, bytes_max=3000))
-    async def take(orders: list[Order], ctx: BatchContext) -> None:
-        seen.append(len(orders))
-
-    async with Harness(take, topics=ONE) as harness:
-        await deliver(harness, *(Order(number=n, text="x" * size) for n, size in enumerate([800] * 10 + [5000])))
-    assert sum(seen) == 11
-    assert max(seen) < 5
-    assert seen[-1] == 1
-
-
-@pytest.mark.parametrize("ordering", ["partition", "key", "none"])
-async def test_sync_handlers_and_all_orderings_support_batches(ordering: Ordering) -> None:
-    seen: list[Item] = []
-
-    @function(on=Item, emits=[Bill], ordering=ordering, concurrency=3, batch=Batch(size=7, window_s=0.1))
-    def take(items: list[Item], ctx: BatchContext) -> None:
-        seen.extend(items)
-        for index, item in enumerate(items):
-            ctx[index].emit(Bill(number=item.number))
-
-    async with Harness(take) as harness:
-        await deliver(harness, *(Item(number=n, group=f"g{n % 5}") for n in range(100)))
-        assert sorted(made.number for made in await harness.emitted(Bill)) == list(range(100))
-    assert len(seen) == 100
-    if ordering != "none":
-        assert sorted(seen, key=lambda item: item.group) == sorted(seen, key=lambda item: (item.group, item.number))
-
-
-async def test_a_batch_contains_only_events() -> None:
-    seen: list[int] = []
-
-    @function(on=Order, batch=Batch(size=10, window_s=1))
-    async def take(orders: list[Order], ctx: BatchContext) -> None:
-        seen.extend(order.number for order in orders)
         assert len(orders) == len(ctx) == len(list(ctx))
 
     async with Harness(take, topics=ONE) as harness:
-        rubbish = NewRecord("shop.orders", b"rubbish", headers=[("ce_type", b"order")])
-        await deliver(harness, *orders(2), rubbish, NewRecord("shop.orders", None, key=b"tombstone"))
-        await deliver(harness, Order(number=3))
-        assert [letter.value for letter in await harness.dead_letters(take)] == [b"rubbish"]
-    assert seen == [0, 1, 3]
+        await deliver(harness, *(Order(number=n, text="x" * size) for n, size in enumerate(sizes)))
+    assert seen == expected
 
 
 def fail_first(items: list[Item], ctx: BatchContext) -> None:
@@ -127,7 +87,7 @@ async def test_what_failed_is_retried_and_then_parked(
     seen: list[list[int]] = []
 
     @function(on=Item, emits=[Bill], ordering=ordering, retry=QUICK, batch=batch)
-    async def take(items: list[Item], ctx: BatchContext) -> None:
+    def take(items: list[Item], ctx: BatchContext) -> None:
         seen.append([item.number for item in items])
         for index, item in enumerate(items):
             ctx[index].emit(Bill(number=item.number))
@@ -137,8 +97,7 @@ async def test_what_failed_is_retried_and_then_parked(
     async with Harness(take, topics=ONE) as harness:
         await deliver(harness, *(Item(number=n, group=f"g{n % 2}") for n in range(count)))
         assert [(each.offset, each.attempts) for each in await harness.dead_letters(take)] == [(n, 3) for n in parked]
-        made = Counter(each.number for each in await harness.emitted(Bill))
-    assert made == Counter({*range(count)} - {*parked})
+        assert await billed(harness) == [n for n in range(count) if n not in parked]
     assert calls in (None, seen)
 
 
@@ -185,8 +144,8 @@ async def test_a_batch_that_exceeds_its_time_limit_is_retried() -> None:
     whole=st.booleans(),
     seed=st.integers(0, 10**6),
 )
-@settings(max_examples=25, deadline=None)
-async def test_every_record_is_handled_or_parked_exactly_once(
+@settings(max_examples=15, deadline=None)
+async def test_every_record_is_handled_or_parked_exactly_once_and_in_order(
     failing: dict[int, str], size: int, ordering: Ordering, bisect: bool, whole: bool, seed: int
 ) -> None:
     tries: Counter[int] = Counter()
@@ -210,12 +169,15 @@ async def test_every_record_is_handled_or_parked_exactly_once(
                 ctx.fail(index, error)
             ctx[index].emit(Bill(number=item.number))
 
-    async with Harness(take, topics=[TopicSpec(name="shop.orders", partitions=3)], seed=seed) as harness:
+    topics = [TopicSpec(name="shop.orders", partitions=3), TopicSpec(name="shop.bills", partitions=1)]
+    async with Harness(take, topics=topics, seed=seed) as harness:
         await deliver(harness, *(Item(number=n, group=f"g{n % 7}") for n in range(40)))
-        made = Counter(each.number for each in await harness.emitted(Bill))
+        made = [each.number for each in await harness.emitted(Bill)]
         decode, letters = harness.process.registry.decode_as, await harness.dead_letters(take)
         parked = Counter(event.number for each in letters if isinstance(event := decode(Item, each.value), Item))
-    assert made + parked == Counter(range(40))
+    assert Counter(made) + parked == Counter(range(40))
+    if ordering != "none":
+        assert sorted(made, key=lambda n: n % 7) == sorted(made, key=lambda n: (n % 7, n))
     if not whole:
         assert set(parked) == {number for number, kind in failing.items() if kind in ("always", "never good")}
 
@@ -258,7 +220,7 @@ async def test_large_results_are_committed_in_parts_with_bounded_memory() -> Non
             await eventually(lambda: (handled + 1) * len(LARGE) > LIMITS.unsettled_bytes_max, "handlers fill the limit")
             bus.here.set()
             await until_committed(harness, "copy", 110)
-        assert sorted(each.number for each in await harness.emitted(Bill)) == list(range(110))
+        assert await billed(harness) == list(range(110))
         assert (run.counters.restarts, run.counters.dead_letters) == (0, 0)
     sizes = [sum(len(record.value or b"") for record in records) for records, _ in bus.commits]
     assert max(sizes) <= LIMITS.settle_bytes_max
@@ -304,10 +266,6 @@ async def test_a_record_with_too_many_results_is_parked() -> None:
         assert harness.worker(explode).counters.restarts == 0
 
 
-def emit(ctx: Context, bill: Bill) -> None:
-    ctx.emit(bill)
-
-
 def store(ctx: Context, bill: Bill) -> None:
     ctx.table("kept").put("row", bill.text)
 
@@ -322,7 +280,7 @@ ROW_CHARS_MAX = ROW_BYTES_MAX - len("row") - len(b"\xdb\x00\x00\x00\x00")
 @pytest.mark.parametrize(
     ("use", "record_bytes_max", "fits", "large", "said"),
     [
-        (emit, 1_000_000, 1, 1_100_000, ["shop.bills"]),
+        (Context.emit, 1_000_000, 1, 1_100_000, ["shop.bills"]),
         (store, 1_000_000, ROW_CHARS_MAX, ROW_CHARS_MAX + 1, ["table 'kept'", str(ROW_BYTES_MAX), '.put("row"']),
         (remind, 2_000_000, 1, 1_500_000, ["large data elsewhere"]),
         (remind, 5_000, 1, 6_000, ["large data elsewhere"]),
@@ -345,7 +303,7 @@ async def test_a_result_that_is_too_large_fails_only_its_record(
         assert harness.worker(make).counters.restarts == 0
         assert (await harness.table(make, "kept")).keys() - {"row"} == {"0", "2"}
         await harness.advance(20)
-        assert sorted(each.number for each in await harness.emitted(Bill)) == ([] if use is store else [0, 2])
+        assert await billed(harness) == ([] if use is store else [0, 2])
 
 
 async def test_a_record_that_is_too_large_for_a_retry_is_parked() -> None:

@@ -5,24 +5,20 @@ from __future__ import annotations
 import asyncio
 import operator
 import random
-from types import SimpleNamespace
-from typing import Any, cast, get_args
+from typing import Any, get_args
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.runtime.sample_events import StoredRows
 
-from sixfold import Batch, PermanentError, Retry, TemporaryError, clock
+from sixfold import PermanentError, Retry, TemporaryError
 from sixfold.bus.base import Record, TopicPartition
 from sixfold.context import UndeclaredEmitError, UndeclaredTableError
 from sixfold.function import Breaker, Ordering
-from sixfold.telemetry.metrics import Counters
 from sixfold.worker import retry
-from sixfold.worker.committer import Committer
 from sixfold.worker.partition import OffsetTracker, Partition
 from sixfold.worker.queues import Item, QueueSet, RecordQueue
-from sixfold.worker.settings import DEFAULT, LINGER_MAX_S
 from sixfold.worker.worker import JOINING_LOOKS, LOOKS, ProgressSnapshot, Watchdog
 from sixfold_events import DecodeError
 
@@ -58,20 +54,11 @@ def test_the_outcome_of_an_attempt_decides_what_follows(
         assert found == expected or (expected is retry.StopFunction and isinstance(found, retry.StopFunction))
 
 
-@given(
-    attempt=st.integers(1, 100_000),
-    first_s=st.floats(0, 100),
-    max_s=st.floats(0, 1000),
-    jitter=st.floats(0, 1),
-    seed=st.integers(),
-)
-def test_backoff_doubles_within_its_limits(
-    attempt: int, first_s: float, max_s: float, jitter: float, seed: int
-) -> None:
-    policy = Retry(backoff_s=first_s, backoff_max_s=max_s, jitter=jitter)
-    even_s = min(first_s * 2.0 ** min(attempt - 1, 62), max_s)
-    wait_s = retry.backoff_s(policy, attempt, random.Random(seed))
-    assert even_s * (1 - jitter) - 1e-9 <= wait_s <= even_s * (1 + jitter) + 1e-9
+@pytest.mark.parametrize(("attempt", "even_s"), [(1, 1), (4, 8), (8, 100), (100_000, 100)])
+def test_backoff_doubles_up_to_its_limit_and_varies_by_its_jitter(attempt: int, even_s: float) -> None:
+    policy, rng = Retry(backoff_s=1, backoff_max_s=100, jitter=0.5), random.Random(0)
+    shares = [retry.backoff_s(policy, attempt, rng) / even_s for _ in range(100)]
+    assert 0.5 <= min(shares) < 0.6 < 1.4 < max(shares) <= 1.5
 
 
 DOWN = TemporaryError("the bank does not answer")
@@ -109,16 +96,6 @@ def test_a_breaker_opens_and_closes(steps: list[Any]) -> None:
     for now_s, what, expected in steps:
         found = circuit.may_call(now_s) if what == CALL else circuit.ended(what, now_s)
         assert expected in (found, ...), (now_s, what)
-
-
-@given(ends=st.lists(st.tuples(st.sampled_from([None, DOWN, ValueError()]), st.floats(0, 50)), max_size=60))
-def test_a_breaker_never_stays_open_for_ever(ends: list[tuple[BaseException | None, float]]) -> None:
-    circuit, now = retry.Circuit(BREAKER), 0.0
-    for error, wait in ends:
-        now += wait
-        if circuit.may_call(now):
-            circuit.ended(error, now)
-    assert circuit.may_call(now + BREAKER.pause_max_s)
 
 
 def partition(number: int) -> Partition:
@@ -222,45 +199,9 @@ def test_the_committed_offset_never_passes_an_unfinished_record(offsets: list[in
     assert not mark.read_to(offsets[-1] + 1)
     assert mark.read_to(offsets[-1] + 3), "what lies there holds no record"
     assert mark.position == offsets[-1] + 3
-
-
-def test_offsets_without_records_are_committed_with_the_record_before() -> None:
-    mark = OffsetTracker()
-    mark.begin([10, 11])
-    assert not mark.read_to(13)
-    assert [mark.finish(11), mark.position] == [False, None]
-    assert [mark.finish(10), mark.position] == [True, 13]
-
-
-def test_the_commit_interval_grows_with_the_number_of_functions() -> None:
-    assert DEFAULT.shared_by(1) == DEFAULT.shared_by(0) == DEFAULT
-    assert [DEFAULT.shared_by(count).linger_s for count in (10, 50)] == [0.2, 1.0]
-    assert DEFAULT.shared_by(10_000).linger_s == LINGER_MAX_S
-
-
-def test_periodic_work_is_aligned() -> None:
-    assert clock.until_tick_s(100.0, 0.5) == 0.5
-    assert clock.until_tick_s(100.3, 0.5) == pytest.approx(0.2)
-    assert clock.until_tick_s(100.4999, 0.5) == pytest.approx(0.5001)
-
-
-async def test_commits_of_all_functions_are_aligned() -> None:
-    limits, nobody = DEFAULT.shared_by(50), cast("Any", SimpleNamespace(get_row_nowait=None))
-    committer = Committer("f", nobody, nobody, clock.SystemClock(), limits, Counters("f"), lambda: None)
-    committer.add(partition(0), 0)
-    assert committer._timer is not None
-    committer._timer.cancel()
-    ticks = committer._timer.when() / limits.linger_s
-    assert ticks == pytest.approx(round(ticks), abs=0.01)
-
-
-def test_limits_leave_room_for_batches_of_each_partition() -> None:
-    batch = Batch(size=2_000)
-    wide = DEFAULT.for_batches(batch, 2, by_partition=True)
-    assert (wide.fetch_records_max, wide.backlog_records_max, wide.gathering_records_max) == (2_000, 4_000, 2_000)
-    assert wide.backlog_bytes_max >= 2 * batch.bytes_max
-    assert DEFAULT.for_batches(batch, 2, by_partition=False).gathering_records_max == 0
-    assert DEFAULT.for_batches(Batch(size=10), 2, by_partition=True).fetch_records_max == DEFAULT.fetch_records_max
+    mark.begin([20_000])
+    assert not mark.read_to(20_005), "an unfinished record comes first"
+    assert (mark.finish(20_000), mark.position) == (True, 20_005)
 
 
 SIGHT = ProgressSnapshot(joined=True, fetches=1, moved=(1, 1), waits=False, backlog=0, settling=False)

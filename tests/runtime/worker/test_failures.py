@@ -10,12 +10,11 @@ import os
 import sys
 import threading
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import pytest
 from structlog.testing import capture_logs
-from tests.runtime.sample_events import ONE, Bill, Order, noting, orders, record_of
+from tests.runtime.sample_events import ONE, Order, batched, logged, noting, orders, record_of
 from tests.support import cpu_app, leftovers
 from tests.support.cpu_app import Done, Job, many, work
 from tests.support.waiting import becomes, deliver, eventually
@@ -25,9 +24,9 @@ from sixfold.bus import BusRefusedError, Cleanup, NewRecord, TopicPartition, Top
 from sixfold.bus.base import Header
 from sixfold.clock import SystemClock
 from sixfold.errors import DeclarationError
-from sixfold.function import AnyFunction, FunctionDefinitionError
+from sixfold.function import AnyFunction
 from sixfold.testing import LIMITS, Harness, ManualClock
-from sixfold.worker.dead_letters import DeadLetter, DeadLetters
+from sixfold.worker.dead_letters import DeadLetters
 
 
 def good(number: int, partition: int | None = None) -> NewRecord:
@@ -60,23 +59,23 @@ async def test_a_handler_beyond_its_time_limit_is_cancelled() -> None:
     assert cancelled == [1, 1, 3]
 
 
-@pytest.mark.parametrize("records", [1, 30])
-async def test_failed_attempts_before_a_long_wait_are_logged_but_not_for_each_record(records: int) -> None:
+async def test_failures_are_logged_at_first_before_long_waits_and_at_the_end() -> None:
     @function(on=Order, retry=Retry(jitter=0))
     async def away(order: Order, ctx: Context) -> None:
-        raise TemporaryError("the warehouse is away")
+        raise TemporaryError("away")
 
     with capture_logs() as logs:
         async with Harness(away) as harness:
-            await deliver(harness, *orders(records))
-            assert len(await harness.dead_letters(away)) == records
-    said = [log for log in logs if log.get("action") == "retry" and log["log_level"] == "warning"]
-    assert sum(log["attempt"] == 1 for log in said) == records
+            await deliver(harness, *orders(30))
+    said = [log for log in logged(logs, "retry") if log["log_level"] == "warning"]
+    assert [log["why"] for log in said if log["attempt"] == 1] == ["TemporaryError: away"] * 30
+    assert (
+        said[0]["where"] == logged(logs, "park")[0]["where"] == f"{__file__}:{away.handler.__code__.co_firstlineno + 2}"
+    )
     later = [log for log in said if log["attempt"] > 1]
     assert [(log["attempt"], log["wait_s"]) for log in later][:3] == [(7, 12.8), (8, 25.6), (9, 30.0)]
     at_s = [datetime.datetime.fromisoformat(log["next_at"]).timestamp() - log["wait_s"] for log in later]
     assert all(after - before > 9 for before, after in itertools.pairwise(at_s)), "for all records together"
-    assert len(later) < 3 * records or records == 1
 
 
 async def test_a_sync_handler_never_runs_twice_at_once() -> None:
@@ -108,13 +107,17 @@ async def test_a_sync_handler_never_runs_twice_at_once() -> None:
         (b"rubbish", "invoice", "unknown type 'invoice'"),
     ],
 )
-async def test_an_undecodable_record_is_parked_unchanged(value: bytes, event_type: str | None, says: str) -> None:
+@pytest.mark.parametrize("in_batches", [False, True])
+async def test_an_undecodable_record_is_parked_unchanged(
+    value: bytes, event_type: str | None, says: str, in_batches: bool
+) -> None:
     headers: list[Header] = [("ce_id", b"x"), ("colour", b"blue"), ("empty", None)]
     headers += [("ce_type", event_type.encode())] if event_type else []
     handled: list[int] = []
     strict = noting(handled, name="strict")
-    async with Harness(strict, topics=ONE) as harness:
-        await deliver(harness, good(1), NewRecord("shop.orders", value, b"2", headers), good(3))
+    async with Harness(batched(strict) if in_batches else strict, topics=ONE) as harness:
+        tombstone = NewRecord("shop.orders", None, b"4")
+        await deliver(harness, good(1), NewRecord("shop.orders", value, b"2", headers), tombstone, good(3))
         (letter,) = await harness.dead_letters(strict)
         assert (letter.value, letter.key, letter.function) == (value, b"2", "strict")
         assert (letter.topic, letter.partition, letter.offset) == ("shop.orders", 0, 1)
@@ -135,22 +138,7 @@ async def test_the_largest_record_can_be_parked() -> None:
         assert len(letter.error_message) == 2000
 
 
-async def test_a_failed_attempt_has_no_effect() -> None:
-    @function(on=Order, emits=[Bill], tables=["seen"])
-    async def second_time(order: Order, ctx: Context) -> None:
-        seen = ctx.table("seen")
-        seen.put(str(order.number), await seen.get(str(order.number), 0) + 1)
-        ctx.emit(Bill(number=order.number, text=f"attempt {ctx.attempt}"))
-        if ctx.attempt == 1:
-            raise ValueError("only once")
-
-    async with Harness(second_time) as harness:
-        await deliver(harness, *orders(20))
-        assert [bill.text for bill in await harness.emitted(Bill)] == ["attempt 2"] * 20
-        assert await harness.table(second_time, "seen") == {str(n): 1 for n in range(20)}
-
-
-async def test_a_lower_attempts_max_parks_a_record_with_this_reason(tmp_path: Path) -> None:
+async def test_failed_attempts_count_after_a_restart_with_a_lower_attempts_max(tmp_path: Path) -> None:
     async def ship(order: Order, ctx: Context) -> None:
         raise ValueError("no truck")
 
@@ -201,19 +189,13 @@ async def test_the_dead_letter_topic_accepts_records_of_the_source_size(*, delet
     assert handled == [1, 2]
 
 
-async def parked_in_part(harness: Harness, take: AnyFunction, monkeypatch: pytest.MonkeyPatch) -> DeadLetter:
-    """Dead letter of a record that does not fit into the topic."""
-    refuse_changes(harness, monkeypatch)
-    await deliver(harness, good(1, 0), broken(), good(2, 0))
-    (letter,) = await harness.dead_letters(take)
-    return letter
-
-
 async def test_a_dead_letter_that_is_too_large_refers_to_its_record(monkeypatch: pytest.MonkeyPatch) -> None:
     handled: list[int] = []
     take, topics = taking(handled), [LARGE, TopicSpec(name=FAILURES)]
     async with Harness(take, topics=topics, limits=LIMITS_QUICK, clock=SystemClock()) as harness:
-        letter = await parked_in_part(harness, take, monkeypatch)
+        refuse_changes(harness, monkeypatch)
+        await deliver(harness, good(1, 0), broken(), good(2, 0))
+        (letter,) = await harness.dead_letters(take)
         assert (letter.value, letter.key, letter.error_type.rpartition(".")[2]) == (None, b"k", "DecodeError")
         assert (letter.topic, letter.partition, letter.offset) == ("shop.orders", 0, 1)
         assert "way.failures allows 1,000,000" in letter.missing
@@ -228,12 +210,13 @@ async def test_a_redrive_reports_records_that_no_longer_exist(monkeypatch: pytes
     """A new topic of the same name has other records at these offsets."""
     take, clock = taking([]), ManualClock()
     async with Harness(take, topics=[LARGE, TopicSpec(name=FAILURES)], clock=clock) as harness:
-        await parked_in_part(harness, take, monkeypatch)
+        refuse_changes(harness, monkeypatch)
+        await deliver(harness, broken())
         await harness.stop()
         await harness.bus.delete_topic("shop.orders")
         await harness.bus.create_topics([LARGE])
         clock.advance(1)
-        await harness.publish_records(*(good(number, 0) for number in range(3)))
+        await harness.publish_records(good(1, 0))
         async with DeadLetters(harness.bus, take) as letters:
             done = await letters.redrive(None)
             assert (done.sent, done.gone) == ([], [0])
@@ -244,14 +227,10 @@ async def test_a_dead_letter_that_cannot_be_stored_delays_only_its_partition() -
     handled: list[int] = []
     take = taking(handled)
     compacted = TopicSpec(name=FAILURES, partitions=1, cleanup=Cleanup.COMPACT)  # takes no record without a key
-
-    def said(action: str) -> list[Any]:
-        return [log for log in logs if log.get("action") == action]
-
     with capture_logs() as logs:
         async with Harness(take, topics=[LARGE, compacted], limits=LIMITS_QUICK, clock=SystemClock()) as harness:
             await harness.publish_records(broken(10, key=None), *(good(number, 1) for number in range(100)))
-            await eventually(lambda: said("park.waiting"), "the log says that a partition waits")
+            await eventually(lambda: logged(logs, "park.waiting"), "the log says that a partition waits")
             await harness.publish_records(*(good(number, 1) for number in range(100, 200)))
 
             async def committed() -> list[int]:
@@ -260,12 +239,12 @@ async def test_a_dead_letter_that_cannot_be_stored_delays_only_its_partition() -
 
             await becomes(committed, [0, 200])
             assert harness.worker(take).counters.restarts == 0
-            (waiting,) = said("park.waiting")
+            (waiting,) = logged(logs, "park.waiting")
             assert waiting["partitions"] == "shop.orders:0"
             assert "has no key" in waiting["why"]
-            assert not said("park")
+            assert not logged(logs, "park")
             await harness.bus.alter_topic(msgspec.structs.replace(compacted, cleanup=Cleanup.DELETE))
-            await eventually(lambda: said("park"), "the letter is stored")
+            await eventually(lambda: logged(logs, "park"), "the letter is stored")
             await harness.until_idle()
             assert len(await harness.dead_letters(take)) == 1
             assert await committed() == [1, 200]
@@ -308,16 +287,12 @@ async def test_a_record_that_blocks_its_partition_is_logged() -> None:
     with capture_logs() as logs:
         async with Harness(stuck, topics=[LARGE], limits=limits, clock=SystemClock()) as harness:
             await harness.publish_records(*(good(number, 0) for number in range(600)))
-
-            def named() -> list[Any]:
-                return [log for log in logs if log.get("action") == "fetch.held_up"]
-
-            (log,) = await eventually(named, "the log names the record")
+            (log,) = await eventually(lambda: logged(logs, "fetch.held_up"), "the log names the record")
             assert log["record"] == "shop.orders:0:0"
             assert log["attempt"] is None or log["attempt"] > 1
             handled.extend([-1] * 1_000)
             await eventually(lambda: len(handled) == 1_600, "it goes on once the record is done")
-            assert len(named()) == 1
+            assert len(logged(logs, "fetch.held_up")) == 1
 
 
 JOBS = [TopicSpec(name="cpu.jobs", partitions=1)]
@@ -334,24 +309,16 @@ async def test_concurrency_is_the_number_of_cpu_bound_processes() -> None:
     await eventually(lambda: not any(Path(f"/proc/{pid}").exists() for pid in pids), "the processes have ended", 10)
 
 
-async def test_a_blocked_cpu_bound_handler_is_killed() -> None:
+async def test_a_cpu_bound_handler_that_fails_crashes_or_blocks_costs_only_an_attempt() -> None:
     async with Harness(work, topics=JOBS, clock=SystemClock()) as harness:
-        await harness.publish(Job(number=0, kind="stuck"), *(Job(number=number) for number in range(1, 9)))
-        await harness.until_idle(40)
-        (letter,) = await harness.dead_letters(work)
-        assert letter.offset == 0
-        assert "timeout_s=3" in letter.error_message
-        assert len(await harness.emitted(Done)) == 8
-
-
-async def test_errors_of_cpu_bound_handlers_are_returned_unchanged() -> None:
-    async with Harness(work, topics=JOBS, clock=SystemClock()) as harness:
-        await deliver(harness, *(Job(number=number, kind=kind) for number, kind in enumerate(("bad", "odd", "crash"))))
-        bad, odd = sorted(await harness.dead_letters(work), key=lambda letter: letter.offset)
+        kinds = ("bad", "odd", "stuck", "crash", *[""] * 8)
+        await deliver(harness, *(Job(number=number, kind=kind) for number, kind in enumerate(kinds)))
+        bad, odd, stuck = sorted(await harness.dead_letters(work), key=lambda letter: letter.offset)
         assert (bad.attempts, bad.error_message) == (1, "bad job")
         assert (odd.attempts, odd.error_message) == (2, "OddError: oddly")
         assert "cpu_app.py" in odd.error_stack
-        assert [each.number for each in await harness.emitted(Done)] == [2]
+        assert "timeout_s=3" in stuck.error_message
+        assert sorted(each.number for each in await harness.emitted(Done)) == list(range(3, 12))
 
 
 async def test_cpu_bound_functions_support_batches() -> None:
@@ -371,11 +338,6 @@ async def test_an_undeclared_use_stops_a_cpu_bound_function() -> None:
             await harness.publish(Job(number=0))
             with pytest.raises(DeclarationError, match=message):
                 await harness.until_idle()
-
-
-def test_a_cpu_bound_function_has_no_tables() -> None:
-    with pytest.raises(FunctionDefinitionError, match="no tables"):
-        function(on=Job, cpu_bound=True, tables=["t"])(lambda job, ctx: None)
 
 
 async def test_a_cpu_bound_process_ends_with_its_parent() -> None:

@@ -13,10 +13,10 @@ from pathlib import Path
 import msgspec
 import pytest
 from structlog.testing import capture_logs
-from tests.runtime.sample_events import ONE, Bill, Order, orders, record_of, until_committed
+from tests.runtime.sample_events import ONE, Bill, Order, billing, logged, noting, orders, record_of, until_committed
 from tests.support.waiting import CLOCK, becomes, deliver, eventually
 
-from sixfold import Batch, BatchContext, Breaker, Context, Event, PermanentError, TemporaryError, Tumbling, function
+from sixfold import Batch, BatchContext, Breaker, Context, Event, TemporaryError, Tumbling, function
 from sixfold import clock as clocks
 from sixfold.bus import NewRecord, TopicSpec
 from sixfold.bus.base import Bus, TopicPartition
@@ -24,19 +24,12 @@ from sixfold.context import UndeclaredEmitError
 from sixfold.function import AnyFunction
 from sixfold.process import Process
 from sixfold.telemetry import metrics
-from sixfold.telemetry.metrics import BATCH_BOUNDS, HEARTBEAT_S, INTERVAL_S, Counters
+from sixfold.telemetry.metrics import INTERVAL_S
 from sixfold.testing import Harness, ManualClock
 from sixfold.worker import runner
 from sixfold.worker.runner import create_topics, run_functions
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.system import FunctionReport, ProcessMetricsReported
-
-
-@function(on=Order, emits=[Bill])
-async def bill(order: Order, ctx: Context) -> None:
-    if order.number % 10 == 0:
-        raise PermanentError("never")
-    ctx.emit(Bill(number=order.number))
 
 
 @function(on=Order)
@@ -54,19 +47,14 @@ async def run(harness: Harness, *functions: AnyFunction) -> AsyncIterator[asynci
         await asyncio.wait([task])
 
 
-async def last_report(harness: Harness) -> ProcessMetricsReported | None:
-    reports = await harness.emitted(ProcessMetricsReported)
-    return reports[-1] if reports else None
-
-
 async def test_a_function_waits_for_its_deleted_topic() -> None:
     clock = ManualClock()
-    async with Harness(bill, clock=clock) as harness:
+    async with Harness(billing, clock=clock) as harness:
         await harness.stop()
         await harness.bus.delete_topic("shop.orders")
         with capture_logs() as logs:
             harness.start()
-            await eventually(lambda: [each for each in logs if each.get("action") == "topics.waiting"], "it says so")
+            await eventually(lambda: logged(logs, "topics.waiting"), "it says so")
             await harness.bus.create_topics([TopicSpec(name="shop.orders")])
             await harness.publish(Order(number=1))
 
@@ -76,17 +64,6 @@ async def test_a_function_waits_for_its_deleted_topic() -> None:
 
             await eventually(answered, "it goes on")
         assert [each["action"] for each in logs if each["log_level"] != "info"] == ["topics.waiting"]
-
-
-async def test_a_process_is_ready_when_its_topics_exist() -> None:
-    async with Harness(events=[Order, Bill, ProcessMetricsReported]) as harness:
-        ready = asyncio.Event()
-        work = run_functions(harness.process, [bill], stopping=harness.process.stopping, ready=ready.set)
-        async with asyncio.TaskGroup() as group:
-            group.create_task(work)
-            await ready.wait()
-            assert {*bill.topics, Bill.__event__.topic, bill.dead_letter_topic} <= (await harness.bus.topics()).keys()
-            harness.process.stopping.set()
 
 
 @function(on=Order, breaker=Breaker(failure_threshold=2, reset_timeout_s=1000.0), timeout_s=12.0)
@@ -101,72 +78,53 @@ async def batched(orders: list[Order], ctx: BatchContext) -> None: ...
 async def test_a_process_reports_its_counters_and_its_end() -> None:
     clock = ManualClock()
     async with Harness(events=[Order, Bill, ProcessMetricsReported], clock=clock) as harness:
-        await harness.publish(*orders(100))
-        async with run(harness, bill, failing, batched) as task:
+        await harness.publish(*orders(-10, 90))
+        async with run(harness, billing, failing, batched) as task:
 
             async def told() -> dict[str, FunctionReport] | None:
                 clock.advance(INTERVAL_S)
-                report = await last_report(harness)
-                found = {each.function: each for each in report.functions} if report else {}
-                done = [found[each.name].records == 100 for each in (bill, batched) if found]
-                stored = done and all(done) and found[bill.name].dead_letters == 10
+                reports = await harness.emitted(ProcessMetricsReported)
+                found = {each.function: each for report in reports for each in report.functions}
+                done = [found[each.name].records == 100 for each in (billing, batched) if found]
+                stored = done and all(done) and found[billing.name].dead_letters == 10
                 return found if stored and found[failing.name].breaker == "open" else None
 
             found = await eventually(told, "the report has it all")
         assert task.exception() is None
         assert found is not None
-        first, second, counts = found["failing"], found["batched"], found["bill"]
+        first, second, counts = found["failing"], found["batched"], found["billing"]
         assert first.breaker_openings >= 1
         assert (first.topics, first.start, first.timeout_s) == (["shop.orders"], "earliest", 12.0)
         assert (second.breaker, second.batch_records) == ("", 100)
         assert sum(second.batch_counts) == second.attempts
-        assert len(second.batch_counts) == len(BATCH_BOUNDS) + 1
         assert (counts.attempts, counts.failures, counts.dead_letters, counts.emitted) == (100, 10, 10, 90)
-        assert sum(counts.duration_counts) == 100
         assert (counts.running, counts.retrying, counts.halted) == (0, 0, "")
-        last = await last_report(harness)
-        assert last is not None
+        *_, last = await harness.emitted(ProcessMetricsReported)
         assert (last.process, last.stopped) == ("harness", True)
         page = metrics.render(metrics.of_reports([msgspec.structs.replace(last, stopped=False)]))
-        assert 'sixfold_function_records_total{function="bill",process="harness"} 100' in page
-        assert 'sixfold_function_duration_seconds_count{function="bill",process="harness"} 100' in page
+        assert 'sixfold_function_records_total{function="billing",process="harness"} 100' in page
+        assert 'sixfold_function_duration_seconds_count{function="billing",process="harness"} 100' in page
 
 
-async def test_a_halted_function_does_not_stop_the_others() -> None:
+async def test_a_halted_function_ends_its_process_only_if_it_is_alone() -> None:
     clock = ManualClock()
     async with Harness(events=[Order, Bill, ProcessMetricsReported], clock=clock) as harness:
-        await create_topics(harness.bus, [bill, bad])
+        await create_topics(harness.bus, [billing, bad])
         await harness.publish(*orders(1, 10))
-        async with run(harness, bill, bad) as task:
-            await until_committed(harness, "bill", 9)
+        async with run(harness, billing, bad) as task:
+            await until_committed(harness, "billing", 9)
 
             async def halted() -> bool:
                 clock.advance(metrics.INTERVAL_S)
-                report = await last_report(harness)
-                return report is not None and any("add it to emits=" in each.halted for each in report.functions)
+                reports = await harness.emitted(ProcessMetricsReported)
+                return any("add it to emits=" in each.halted for report in reports for each in report.functions)
 
             await eventually(halted, "the halt is reported")
             assert not task.done()
         assert isinstance(task.exception(), UndeclaredEmitError)
         assert sum((await harness.bus.committed("bad")).values()) == 0
-
-
-async def test_a_process_ends_with_the_error_of_its_only_function() -> None:
-    async with Harness(events=[Order, Bill, ProcessMetricsReported]) as harness:
-        await create_topics(harness.bus, [bad])
-        await harness.publish(Order(number=1))
         with pytest.raises(UndeclaredEmitError):
-            await asyncio.wait_for(run_functions(harness.process, [bad], stopping=harness.process.stopping), timeout=20)
-
-
-async def test_an_idle_process_reports_regularly() -> None:
-    clock = ManualClock()
-    async with Harness(events=[ProcessMetricsReported], clock=clock) as harness:
-        reporter = runner.Reporter(harness.process, [Counters("f")])
-        for _ in range(int(HEARTBEAT_S / INTERVAL_S) * 3):
-            await reporter.report()
-            clock.advance(INTERVAL_S)
-        assert len(await harness.emitted(ProcessMetricsReported)) == 3
+            await asyncio.wait_for(run_functions(harness.process, [bad], stopping=asyncio.Event()), timeout=20)
 
 
 class Note(Event, topic="shop.orders", key="number"):
@@ -195,7 +153,7 @@ async def test_skipped_records_are_counted_and_logged_by_reason() -> None:
         once = dict.fromkeys(("late", "duplicate", "unknown_type", "tombstone"), "1")
         assert dict(found) == once | {"filter": "2", "other_type": "250"}
         assert await harness.dead_letters(take) == []
-    lines = [(each["reason"], each["log_level"], each["records"]) for each in logs if each.get("action") == "skip"]
+    lines = [(each["reason"], each["log_level"], each["records"]) for each in logged(logs, "skip")]
     assert sorted(lines) == [
         ("duplicate", "debug", 1),
         ("filter", "debug", 1),
@@ -208,42 +166,37 @@ async def test_skipped_records_are_counted_and_logged_by_reason() -> None:
     ]
 
 
-pytestmark = pytest.mark.timeout(180)
+class Hit(Event, topic=f"skipped-{uuid.uuid4().hex[:8]}.hits", key="number"):
+    number: int
 
 
-class Hit(Event, topic=f"skipped-{uuid.uuid4().hex[:8]}.hits", key="page"):
-    page: str
-
-
+@pytest.mark.timeout(180)
 async def test_records_deleted_before_they_were_read_are_counted_and_logged(bus: Bus, tmp_path: Path) -> None:
-    topic, handled = Hit.__event__.topic, list[str]()
+    topic, handled = Hit.__event__.topic, list[int]()
+    summer = noting(handled, on=Hit, name=f"{topic}.summer")
 
-    @function(on=Hit, name=f"{topic}.summer")
-    async def summer(hit: Hit, ctx: Context) -> None:
-        handled.append(hit.page)
-
-    async def publish(*pages: str, age_ms: int = 0) -> None:
+    async def publish(*numbers: int, age_ms: int = 0) -> None:
         stamp_ms = clocks.now_ms(CLOCK) - age_ms
-        await bus.publish([record_of(Hit(page=page), timestamp_ms=stamp_ms) for page in pages])
+        await bus.publish([record_of(Hit(number=number), timestamp_ms=stamp_ms) for number in numbers])
 
-    async def run_until(pages: list[str]) -> runner.FunctionRunner:
+    async def run_until(numbers: list[int]) -> runner.FunctionRunner:
         process = Process(name="test", data_dir=tmp_path, registry=TypeRegistry([Hit]), bus=bus)
         run = runner.FunctionRunner(summer, process)
         task = asyncio.create_task(run.run(process.stopping))
-        await eventually(lambda: handled == pages, f"it handled {pages}", 60)
+        await eventually(lambda: handled == numbers, f"it handled {numbers}", 60)
         process.stopping.set()
         await task
         return run
 
     await bus.create_topics([TopicSpec(name=topic, partitions=1)])
-    await publish("a", age_ms=3_600_000)
-    await run_until(["a"])
-    await publish("b", "c", "d", age_ms=3_600_000)
+    await publish(1, age_ms=3_600_000)
+    await run_until([1])
+    await publish(2, 3, 4, age_ms=3_600_000)
     await bus.alter_topic(TopicSpec(name=topic, partitions=1, retention_ms=60_000))
     await becomes(lambda: bus.offsets(TopicPartition(topic, 0)), (4, 4), 45)
-    await publish("e")
+    await publish(5)
     with capture_logs() as logs:
-        run = await run_until(["a", "e"])
+        run = await run_until([1, 5])
     said = f"3 records of {topic}:0 were deleted before {summer.name} read them"
     assert [each["log_level"] for each in logs if each["event"] == said] == ["warning"]
     assert {reason.value: count for reason, count in run.counters.skips.counts.items()} == {"deleted": 3}

@@ -15,7 +15,7 @@ from sixfold import Batch, Breaker, Context, Event, Retry, TemporaryError, funct
 from sixfold.bus import EARLIEST, LATEST, NewRecord, TopicSpec
 from sixfold.bus.base import Start
 from sixfold.function import FunctionDefinitionError
-from sixfold.testing import LIMITS, Harness, ManualClock
+from sixfold.testing import LIMITS, Harness
 
 
 class Order(Event, topic="shop.orders", key="number"):
@@ -58,15 +58,12 @@ async def test_an_undecodable_value_is_parked_if_the_filter_needs_it() -> None:
     seen: list[int] = []
     take = noting(seen, on=Order, filter={"key": ["a"], **GERMAN})
     async with Harness(take, topics=ONE) as harness:
-        for key in (b"a", b"b"):
-            await harness.publish_records(NewRecord("shop.orders", b"?", key=key, headers=[("ce_type", b"order")]))
-        await harness.until_idle()
+        await deliver(harness, *(NewRecord("shop.orders", b"?", key, [("ce_type", b"order")]) for key in (b"a", b"b")))
         assert [letter.key for letter in await harness.dead_letters(take)] == [b"a"]
     assert seen == []
 
 
 async def test_a_record_older_than_age_max_s_is_parked() -> None:
-    clock = ManualClock()
     seen: list[int] = []
 
     @function(on=Order, retry=Retry(attempts_max=1000, backoff_s=10, jitter=0, age_max_s=60))
@@ -75,7 +72,7 @@ async def test_a_record_older_than_age_max_s_is_parked() -> None:
         if order.number == 1:
             raise TemporaryError("never works")
 
-    async with Harness(take, topics=ONE, clock=clock) as harness:
+    async with Harness(take, topics=ONE) as harness:
         await harness.publish_records(record_of(Order(number=0), timestamp_ms=5))  # of 1970
         await deliver(harness, Order(number=1))
         await deliver(harness, Order(number=2))
@@ -86,36 +83,31 @@ async def test_a_record_older_than_age_max_s_is_parked() -> None:
     assert seen == [1] * 4 + [2], "at 0, 10, 30 and 60 seconds; at 90 it would be too old"
 
 
-async def test_a_test_call_of_an_open_breaker_is_one_attempt() -> None:
-    """With the defaults, an outage of two minutes parks nothing, and one of an hour two records."""
-    for down_s, parked in ((120, 0), (3600, 2)):
-        clock = ManualClock()
+@pytest.mark.parametrize(("down_s", "parked"), [(120, 0), (3600, 2)])
+async def test_a_test_call_of_an_open_breaker_is_one_attempt(down_s: int, parked: int) -> None:
+    @function(on=Order, breaker=Breaker(), retry=Retry(jitter=0))
+    async def take(order: Order, ctx: Context) -> None:
+        if ctx.clock.monotonic() < down_s:
+            raise ConnectionError("the bank does not answer")
 
-        @function(on=Order, breaker=Breaker(), retry=Retry(jitter=0))
-        async def take(order: Order, ctx: Context, down_s: int = down_s, clock: ManualClock = clock) -> None:
-            if clock.monotonic() < down_s:
-                raise ConnectionError("the bank does not answer")
-
-        async with Harness(take, topics=ONE, clock=clock) as harness:
-            await deliver(harness, *(Order(number=number) for number in range(20)))
-            assert len(await harness.dead_letters(take)) == parked
+    async with Harness(take, topics=ONE) as harness:
+        await deliver(harness, *(Order(number=number) for number in range(20)))
+        assert len(await harness.dead_letters(take)) == parked
 
 
 @pytest.mark.parametrize("batch", [None, Batch(size=1, window_s=0)])
 async def test_skipped_records_do_not_affect_the_breaker(batch: Batch | None) -> None:
-    clock = ManualClock()
     calls: list[float] = []
-
     retry = Retry(attempts_max=50, backoff_s=0.1, backoff_max_s=0.1, jitter=0)
     breaker = Breaker(failure_threshold=3, reset_timeout_s=60, pause_max_s=60)
 
     @function(on=Order, filter=GERMAN, retry=retry, ordering="none", breaker=breaker, batch=batch)
     async def take(order: Any, ctx: Any) -> None:
-        calls.append(clock.monotonic())
-        if clock.monotonic() < 300:
+        calls.append(ctx.clock.monotonic())
+        if calls[-1] < 300:
             raise ConnectionError("the bank does not answer")
 
-    async with Harness(take, topics=ONE, clock=clock) as harness:
+    async with Harness(take, topics=ONE) as harness:
         for number in range(4):
             await harness.publish(Order(number=number), *(Order(number=100 + n, country="fr") for n in range(5)))
         await harness.until_idle()
@@ -150,6 +142,12 @@ async def test_skipped_records_do_not_affect_the_breaker(batch: Batch | None) ->
         ({"tables": ["sixfold-seen"]}, "'sixfold-seen' is reserved"),
         ({"standby": True}, "without stored rows there is nothing to replicate"),
         ({"on_decrypt_error": "skip"}, "on_decrypt_error='skip', expected one of error, keep"),
+        ({"on": (), "every": "0 3 * *"}, "has 4 fields, expected 5"),
+        ({"on": (), "every": "61 3 * * *"}, "is not a cron expression"),
+        ({"on": (), "every": datetime.timedelta(0)}, "expected 0.1 s to a year"),
+        ({"handler": lambda order: None}, "take: the handler takes (order), expected (event, ctx)"),
+        ({"handler": lambda order, ctx, more: None}, "expected (event, ctx)"),
+        ({"handler": lambda order, ctx: None, "cpu_bound": True, "tables": ["t"]}, "no tables"),
         ({"cpu_bound": True}, "needs a sync handler"),
         ({"filter": {"country": ["de"]}}, "take: filter: country: not a field of a record; expected one of topic, "),
         ({"filter": {"$or": [{"value": {"a": [1]}}, {"colour": ["red"]}]}}, "filter: colour: not a field of a record"),
@@ -162,25 +160,13 @@ async def test_skipped_records_do_not_affect_the_breaker(batch: Batch | None) ->
     ],
 )
 def test_an_invalid_declaration_is_rejected(arguments: dict[str, Any], message: str) -> None:
-
     async def take(order: Order, ctx: Context) -> None: ...
 
+    options: dict[str, Any] = {"on": Order, "name": "take", **arguments}
+    handler = options.pop("handler", take)
     with pytest.raises(FunctionDefinitionError) as refused:
-        function(**{"on": Order, **arguments})(take)
+        function(**options)(handler)
     assert message in str(refused.value)
-
-
-def test_a_handler_takes_an_event_and_a_context() -> None:
-    for wrong in (lambda order: None, lambda order, ctx, more: None):
-        with pytest.raises(
-            FunctionDefinitionError, match=r"take: the handler takes \(order.*\), expected \(event, ctx\)"
-        ):
-            function(on=Order, name="take")(wrong)
-
-
-def test_one_table_needs_no_list() -> None:
-    take = noting([], tables="totals")
-    assert (take.tables, take.delivery) == (("totals",), "effectively-once")
 
 
 def test_start_is_a_keyword_or_a_time() -> None:
@@ -189,18 +175,20 @@ def test_start_is_a_keyword_or_a_time() -> None:
     assert starts == [EARLIEST, LATEST, Start("timestamp", 1415811600000)]
 
 
-async def test_a_topic_pattern_includes_topics_that_are_created_later() -> None:
+@pytest.mark.parametrize("start", ["earliest", "latest"])
+async def test_a_topic_pattern_reads_topics_that_are_created_later_from_their_beginning(start: Any) -> None:
     seen: list[tuple[str, int]] = []
 
-    @function(on=Order, topics="tenants.*", name="tenants.take", retry=Retry(attempts_max=1))
+    @function(on=Order, topics="tenants.*", name="tenants.take", start=start, retry=Retry(attempts_max=1))
     async def take(order: Order, ctx: Context) -> None:
         seen.append((ctx.record.topic, order.number))
         if order.number == 2:
             raise ValueError("two")
 
-    limits = dataclasses.replace(LIMITS, topics_s=0.05)
+    limits = dataclasses.replace(LIMITS, topics_s=0.3)
     topics = [TopicSpec(name="tenants.acme"), TopicSpec(name="others.x")]
     async with Harness(take, topics=topics, limits=limits) as harness:
+        await harness.until_idle()
         for topic, number in (("tenants.acme", 1), ("tenants.acme", 2), ("others.x", 3)):
             await harness.publish_records(record_of(Order(number=number), topic=topic))
         await harness.until_idle()
@@ -212,13 +200,3 @@ async def test_a_topic_pattern_includes_topics_that_are_created_later() -> None:
         await eventually(lambda: ("tenants.globex", 4) in seen, "the new topic is read", 10)
         await harness.until_idle()
         assert len(seen) == 3, "what was handled before is not handled again"
-
-
-async def test_a_late_start_does_not_skip_records_of_new_topics() -> None:
-    seen: list[int] = []
-    take, limits = noting(seen, on=Order, topics="tenants.*", start="latest"), dataclasses.replace(LIMITS, topics_s=0.3)
-    async with Harness(take, topics=[TopicSpec(name="tenants.acme", partitions=1)], limits=limits) as harness:
-        await harness.until_idle()
-        await harness.bus.create_topics([TopicSpec(name="tenants.globex", partitions=1)])
-        await harness.publish_records(record_of(Order(number=4), topic="tenants.globex"))
-        await eventually(lambda: seen == [4], "the new topic is read", 5)

@@ -6,12 +6,12 @@ import asyncio
 import collections
 import contextlib
 import dataclasses
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 import pytest
 from structlog.testing import capture_logs
-from tests.runtime.sample_events import ONE, Bill, Order, beside, noting, orders, until_committed
+from tests.runtime.sample_events import ONE, Bill, Order, beside, billed, logged, noting, orders, until_committed
 from tests.support.waiting import eventually
 from tests.support.wrapped import WrappedBus
 
@@ -29,30 +29,38 @@ def shares(*workers: Worker | None) -> list[int]:
     return [0 if worker is None else len(worker.backlog()) for worker in workers]
 
 
-async def test_a_stop_waits_for_the_running_handler_and_commits() -> None:
-    begun, gate = asyncio.Event(), asyncio.Event()
-    handled: list[int] = []
+@pytest.mark.parametrize(("ends", "calls"), [(True, [0, 1]), (False, [0, 0, 1])])
+async def test_a_stop_commits_a_handler_that_ends_and_cancels_one_that_does_not(ends: bool, calls: list[int]) -> None:
+    """The cancelled call does not count as an attempt."""
+    begun, gate, seen = asyncio.Event(), asyncio.Event(), list[tuple[int, int]]()
 
     @function(on=Order, emits=[Bill], name="stopped")
     async def stopped(order: Order, ctx: Context) -> None:
+        seen.append((order.number, ctx.attempt))
         begun.set()
         await gate.wait()
-        handled.append(order.number)
         ctx.emit(Bill(number=order.number))
 
-    async with Harness(stopped, topics=ONE) as harness:
-        await harness.publish(*orders(10))
+    async with Harness(stopped, topics=ONE, limits=dataclasses.replace(LIMITS, drain_s=2 if ends else 0.05)) as harness:
+        await harness.publish(*orders(2))
         await begun.wait()
         stop = asyncio.create_task(harness.stop())
         await asyncio.sleep(0)
-        gate.set()
+        if ends:
+            gate.set()
         await stop
-        assert handled == [0]
-        assert sum((await harness.bus.committed("stopped")).values()) == 1
-        assert await harness.emitted(Bill) == [Bill(number=0)]
+        assert sum((await harness.bus.committed("stopped")).values()) == len(await billed(harness)) == int(ends)
+        gate.set()
         harness.start()
         await harness.until_idle()
-        assert handled == list(range(10))
+    assert seen == [(number, 1) for number in calls]
+
+
+async def hang() -> None:
+    """Never returns, and ignores one cancellation."""
+    with contextlib.suppress(asyncio.CancelledError):
+        await asyncio.Event().wait()
+    await asyncio.Event().wait()
 
 
 async def test_a_stop_has_a_deadline() -> None:
@@ -61,13 +69,11 @@ async def test_a_stop_has_a_deadline() -> None:
     async def never(commit: Any, **options: Any) -> None:
         await asyncio.Event().wait()
 
-    @function(on=Order, name="hung")
+    @function(on=Order)
     async def hung(order: Order, ctx: Context) -> None:
         if order.number == 1:
             stuck.set()
-            with contextlib.suppress(asyncio.CancelledError):
-                await asyncio.Event().wait()
-            await asyncio.Event().wait()
+            await hang()
 
     limits = dataclasses.replace(LIMITS, drain_s=0.5)
     loop = asyncio.get_running_loop()
@@ -77,27 +83,6 @@ async def test_a_stop_has_a_deadline() -> None:
             await stuck.wait()
             begun = loop.time()
         assert limits.stop_s - 0.1 <= loop.time() - begun <= limits.stop_s + 0.5
-
-
-async def test_a_stop_cancels_an_endless_handler_without_counting_the_attempt() -> None:
-    begun = asyncio.Event()
-    attempts: list[int] = []
-
-    @function(on=Order, name="endless")
-    async def endless(order: Order, ctx: Context) -> None:
-        attempts.append(ctx.attempt)
-        begun.set()
-        if len(attempts) == 1:
-            await asyncio.Event().wait()
-
-    async with Harness(endless, limits=dataclasses.replace(LIMITS, drain_s=0.05)) as harness:
-        await harness.publish(Order(number=1))
-        await begun.wait()
-        await harness.stop()
-        assert sum((await harness.bus.committed("endless")).values()) == 0
-        harness.start()
-        await harness.until_idle()
-    assert attempts == [1, 1]
 
 
 async def test_a_rebalance_does_not_repeat_a_running_record() -> None:
@@ -123,19 +108,14 @@ async def test_a_rebalance_does_not_repeat_a_running_record() -> None:
 
 async def test_a_member_that_releases_too_late_is_fenced_and_continues() -> None:
     stuck, gate = asyncio.Event(), asyncio.Event()
-    handled: collections.Counter[int] = collections.Counter()
-    first = True
 
     @function(on=Order, emits=[Bill], name="late", ordering="key", concurrency=16)
     async def late(order: Order, ctx: Context) -> None:
-        nonlocal first
-        if first:
-            first = False
+        if not stuck.is_set():
             stuck.set()
             while not gate.is_set():
                 with contextlib.suppress(asyncio.CancelledError):
                     await gate.wait()
-        handled[order.number] += 1
         ctx.emit(Bill(number=order.number))
 
     limits = dataclasses.replace(LIMITS, revoke_s=0.3)
@@ -148,96 +128,63 @@ async def test_a_member_that_releases_too_late_is_fenced_and_continues() -> None
             await harness.until_idle()
             await eventually(lambda: shares(harness.worker(late), second.worker) == [2, 2], "both go on")
         assert harness.worker(late).counters.restarts == 0
-        assert sorted(each.number for each in await harness.emitted(Bill)) == list(range(100))
-    assert set(handled) == set(range(100))
+        assert await billed(harness) == list(range(100))
 
 
-class Copying:
-    def __init__(self, harness: Harness, run: runner.FunctionRunner, handled: collections.Counter[int]) -> None:
-        self.harness, self.run, self.handled = harness, run, handled
-
-    async def until_copied(self) -> None:
-        await until_committed(self.harness, "copy", 100)
-        assert sorted(each.number for each in await self.harness.emitted(Bill)) == list(range(100))
-
-
-@contextlib.asynccontextmanager
-async def copying(
-    settle: Sequence[Exception] = (), fetch: Sequence[Exception] = (), clock: ManualClock | None = None
-) -> AsyncIterator[Copying]:
-    """A function that copies 100 orders, on a bus that raises these errors."""
-    handled: collections.Counter[int] = collections.Counter()
+async def copy_despite(call: str, errors: list[Exception]) -> tuple[runner.FunctionRunner, int]:
+    """Copies 100 orders on a bus whose `call` raises `errors`. Returns the runner and the number of handler calls."""
+    handled: list[int] = []
 
     @function(on=Order, emits=[Bill], tables=["count"])
     async def copy(order: Order, ctx: Context) -> None:
         table = ctx.table("count")
         table.put("n", await table.get("n", 0) + 1)
-        handled[order.number] += 1
+        handled.append(order.number)
         ctx.emit(Bill(number=order.number))
 
-    def failing(errors: Sequence[Exception]) -> Callable[..., Awaitable[Any]]:
-        left = list(errors)
-
-        async def called(call: Callable[..., Awaitable[Any]], **options: Any) -> Any:
-            if left:
-                raise left.pop(0)
-            return await call(**options)
-
-        return called
+    async def failing(original: Callable[..., Awaitable[Any]], **options: Any) -> Any:
+        if errors:
+            raise errors.pop()
+        return await original(**options)
 
     limits = dataclasses.replace(LIMITS, bus_backoff_s=0.001)
-    async with Harness(events=[Order, Bill]) as harness:
+    async with Harness(events=[Order, Bill], topics=ONE) as harness:
         await harness.publish(*orders(100))
-        bus = WrappedBus(harness.bus, commit=failing(settle), fetch=failing(fetch))
-        async with beside(harness, copy, bus, clock or ManualClock(), limits=limits) as run:
-            yield Copying(harness, run, handled)
-            assert (await harness.table(copy, "count"))["n"] > 0
+        bus = WrappedBus(harness.bus, **{call: failing})
+        async with beside(harness, copy, bus, limits=limits, restart_s=0.001) as run:
+            await until_committed(harness, "copy", 100)
+        assert await billed(harness) == list(range(100))
+        assert await harness.table(copy, "count") == {"n": 100}
+    return run, len(handled)
 
 
 @pytest.mark.parametrize(
-    ("call", "error"),
+    ("call", "action", "error"),
     [
-        ("settle", BusUnavailableError("no broker")),
-        ("settle", DiskFullError("disk full")),
-        ("fetch", BusUnavailableError("no broker")),
+        ("commit", "settle", BusUnavailableError("no broker")),
+        ("commit", "settle", DiskFullError("disk full")),
+        ("fetch", "fetch", BusUnavailableError("no broker")),
     ],
 )
-async def test_a_worker_waits_for_an_unavailable_bus_and_logs_once(call: str, error: Exception) -> None:
-    errors: Any = {call: [error] * 5}
+async def test_a_worker_waits_for_an_unavailable_bus_and_logs_once(call: str, action: str, error: Exception) -> None:
     with capture_logs() as logs:
-        async with copying(**errors) as seen:
-            await seen.until_copied()
-    assert seen.run.counters.restarts == 0
-    assert set(seen.handled.values()) == {1}
-    assert [log["action"] for log in logs if log["action"].startswith(call)] == [f"{call}.waiting", f"{call}.resumed"]
+        run, calls = await copy_despite(call, [error] * 5)
+    assert (run.counters.restarts, calls) == (0, 100)
+    said = [log["action"] for log in logs if log["action"].startswith(action)]
+    assert said == [f"{action}.waiting", f"{action}.resumed"]
 
 
-async def test_fencing_is_not_a_crash() -> None:
-    async with copying(settle=[FencedError("rebalance")] * 3) as seen:
-        await seen.until_copied()
-    assert (seen.run.counters.restarts, seen.run.counters.fenced) == (0, 3)
-    assert set(seen.handled.values()) == {1}
-
-
-async def test_repeated_fencing_restarts_the_worker() -> None:
-    clock = ManualClock()
-    async with copying(settle=[FencedError("forgotten")] * (LIMITS.fenced_max + 1), clock=clock) as seen:
-        await eventually(lambda: seen.run.counters.restarts == 1, "the worker gives up")
-        clock.advance(1)
-        await seen.until_copied()
+async def test_fencing_restarts_the_worker_only_if_it_lasts() -> None:
+    run, calls = await copy_despite("commit", [FencedError("rebalance")] * 3)
+    assert (run.counters.restarts, run.counters.fenced, calls) == (0, 3, 100)
+    run, _ = await copy_despite("commit", [FencedError("forgotten")] * (LIMITS.fenced_max + 1))
+    assert run.counters.restarts == 1
 
 
 async def test_a_crashed_worker_restarts_from_the_committed_offsets() -> None:
-    clock = ManualClock()
-    async with copying(settle=[UnknownTopicError("gone")] * 2, clock=clock) as seen:
-        await eventually(lambda: seen.run.counters.restarts == 1, "the first crash")
-        clock.advance(1)
-        await eventually(lambda: seen.run.counters.restarts == 2, "the second crash")
-        clock.advance(1)
-        assert isinstance(seen.run.crash, UnknownTopicError)
-        clock.advance(1)
-        await seen.until_copied()
-        assert max(seen.handled.values()) > 1
+    run, calls = await copy_despite("commit", [UnknownTopicError("gone")] * 2)
+    assert run.counters.restarts == 2
+    assert calls > 100
 
 
 FAST = dataclasses.replace(LIMITS, stuck_s=60.0, drain_s=0.2, fetch_wait_s=0.01, idle_wait_s=0.01, bus_backoff_s=0.001)
@@ -274,19 +221,12 @@ class Seen:
     clock: ManualClock
     run: runner.FunctionRunner
 
-    async def look(self, times: int = 1) -> None:
-        """Let the watchdog check several times."""
-        for _ in range(times):
-            await self._turn()
-            self.clock.advance(FAST.stuck_s / LOOKS)
-        await self._turn()
-
     async def given_up(self) -> None:
         """Let the watchdog check until the worker is replaced."""
         looks, consumers = 0, self.bus.consumers
         while not self.run.counters.restarts:
             assert looks < LOOKS * 3, "the watchdog sees nothing wrong"
-            await self._turn()
+            await self.turn()
             if not self.run.counters.restarts:
                 self.clock.advance(FAST.stuck_s / LOOKS)
             looks += not self.bus.hanging
@@ -297,7 +237,7 @@ class Seen:
 
         await eventually(begun, "the next worker is there")
 
-    async def _turn(self) -> None:
+    async def turn(self) -> None:
         assert self.run.worker is not None
         if self.bus.hanging:
             await self.harness.bus.topics()  # a call to the bus and back: whatever was ready before it has run
@@ -329,7 +269,7 @@ async def test_a_worker_with_a_blocked_bus_call_is_restarted(what: str) -> None:
             await until_committed(seen.harness, "note", 3)
             assert seen.bus.consumers == 2
             assert sorted(set(handled)) == [0, 1, 2]
-    (line,) = [log for log in logs if log["action"] == "stuck"]
+    (line,) = logged(logs, "stuck")
     assert "is stuck" in line["why"]
     assert ("a fetch does not return" if what == "fetch" else "some to commit") in line["why"]
 
@@ -341,9 +281,7 @@ async def test_a_worker_with_a_handler_beyond_its_time_limit_is_restarted() -> N
     async def stubborn(order: Order, ctx: Context) -> None:
         begun.append(order.number)
         if len(begun) == 1:
-            with contextlib.suppress(asyncio.CancelledError):
-                await asyncio.Event().wait()
-            await asyncio.Event().wait()
+            await hang()
 
     async with running_on("", stubborn) as seen:
         await eventually(lambda: begun, "the handler runs")
@@ -360,17 +298,16 @@ async def failing(order: Order, ctx: Context) -> None:
     raise TemporaryError("not yet", delay_s=3000.0)
 
 
-RETRIED = function(on=Order, retry=Retry(backoff_s=3000, backoff_max_s=3000))(failing)
-BREAKER = Breaker(failure_threshold=1, reset_timeout_s=5000.0, pause_max_s=5000.0)
-BROKEN = function(on=Order, breaker=BREAKER)(failing)
-
-
 @pytest.mark.parametrize(
     ("what", "each", "counted"),
     [
         ("", slow, ""),
-        ("", RETRIED, "failures"),
-        ("", BROKEN, "failures"),
+        ("", function(on=Order, retry=Retry(backoff_s=3000, backoff_max_s=3000))(failing), "failures"),
+        (
+            "",
+            function(on=Order, breaker=Breaker(failure_threshold=1, reset_timeout_s=5000, pause_max_s=5000))(failing),
+            "failures",
+        ),
         ("", noting([]), "records"),
         ("away", slow, ""),
     ],
@@ -379,7 +316,10 @@ BROKEN = function(on=Order, breaker=BREAKER)(failing)
 async def test_a_worker_that_has_to_wait_is_not_restarted(what: str, each: AnyFunction, counted: str) -> None:
     async with running_on(what, each) as seen:
         await eventually(lambda: not counted or getattr(seen.run.counters, counted), "it waits")
-        await seen.look(LOOKS * 5)
+        for _ in range(LOOKS * 3):
+            await seen.turn()
+            seen.clock.advance(FAST.stuck_s / LOOKS)
+        await seen.turn()
         assert seen.run.counters.restarts == 0
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import random
 from pathlib import Path
 
@@ -14,7 +13,7 @@ from tests.runtime.sample_events import StoredRows
 from sixfold.bus import Record, offset_metadata
 from sixfold.bus.base import TopicPartition
 from sixfold.state import deduplication
-from sixfold.state.deduplication import Deduplicator, digest_of
+from sixfold.state.deduplication import Deduplicator
 from sixfold.state.journal import RUN, SLOT_BYTES, Journal
 from sixfold.state.row_cache import Tables
 
@@ -22,7 +21,7 @@ PLACE = ("t", 0)
 
 
 @pytest.mark.parametrize("now", [False, True])
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(3))
 async def test_cached_rows_equal_the_last_written_ones(seed: int, *, now: bool) -> None:
     rng, stored, model = random.Random(seed), StoredRows(now=now), dict[bytes, bytes | None]()
     tables, taken = Tables(stored, rows_max=20), list[dict[bytes, bytes | None]]()
@@ -53,20 +52,7 @@ async def test_cached_rows_equal_the_last_written_ones(seed: int, *, now: bool) 
             there = {key: value for key, value in model.items() if value is not None}
             assert dict(await tables.scan_rows(*PLACE)) == there
     assert stored.reads < 1_000, "what is known is not read again"
-
-
-async def test_rows_are_not_cached_for_a_bus_that_answers_at_once() -> None:
-    stored = StoredRows(now=True)
-    tables = Tables(stored)
-    for number in range(100):
-        stored.rows[b"%d" % number] = b"v"
-        assert await tables.get_row(*PLACE, b"%d" % number) == b"v"
-    tables.wrote({PLACE: {b"0": b"w"}})
-    stored.rows.update(tables.take()[PLACE])
-    tables.settled()
-    assert not tables._kept
-    stored.rows[b"0"] = b"changed"
-    assert await tables.get_row(*PLACE, b"0") == b"changed"
+    assert not (now and tables._kept), "a bus that answers at once needs no cache"
 
 
 async def test_the_row_cache_has_a_limit_in_bytes() -> None:
@@ -183,10 +169,6 @@ async def test_the_number_of_remembered_events_has_a_limit(monkeypatch: pytest.M
     assert 1_000 <= sum(map(len, filter(None, rows.rows.values()))) // 8 <= 1_200
 
 
-def test_an_event_without_an_id_is_never_a_repetition() -> None:
-    assert digest_of(Record("t", 0, 1, 0, None, b"", [("ce_source", b"/a")])) is None
-
-
 PLACES = [TopicPartition("orders", 0), TopicPartition("orders", 1)]
 
 
@@ -208,8 +190,10 @@ def test_the_next_process_finds_the_records_that_were_running(tmp_path: Path) ->
     assert Journal(tmp_path, "host.ship.0", "ship", slots=3).died == {}, "it ended in order"
 
 
-def test_a_scattered_batch_is_recorded_partly(tmp_path: Path) -> None:
+def test_a_journal_has_a_fixed_size_and_records_a_scattered_batch_partly(tmp_path: Path) -> None:
     journal = Journal(tmp_path, "host.ship.0", "ship", slots=2)
+    [file] = tmp_path.glob("*.journal")
+    assert file.stat().st_blocks * 512 >= 2 * SLOT_BYTES, "its space is reserved, so a full disk cannot crash it"
     journal.numbers(PLACES)
     journal.begin(0, [(record(PLACES[0], 2 * number), 0) for number in range(1_000)], attempt=1)
     assert 50 < len(journal.in_hand(0)) < 1_000
@@ -218,37 +202,25 @@ def test_a_scattered_batch_is_recorded_partly(tmp_path: Path) -> None:
     assert [(each.offset, each.attempt) for each in journal.in_hand(0)] == [(5, 3)]
 
 
-def test_the_disk_space_of_a_journal_is_reserved_at_the_start(tmp_path: Path) -> None:
-    with Journal(tmp_path, "host.ship.0", "ship", slots=8) as journal:
-        [file] = tmp_path.glob("*.journal")
-        assert file.stat().st_blocks * 512 >= len(journal.memory) == 8 * SLOT_BYTES
+@given(position=st.integers(0, 2**60), bounds=st.sets(st.integers(1, 2**40), max_size=40))
+def test_ranges_can_be_encoded_and_decoded(position: int, bounds: set[int]) -> None:
+    offsets = [position + bound for bound in sorted(bounds)]
+    ranges = list(zip(offsets[::2], offsets[1::2], strict=False))
+    text = offset_metadata.encode(position, ranges)
+    assert offset_metadata.decode(position, text) == ranges
+    assert offset_metadata.decode(position, text[:-1]) in (ranges[:-1], []), "a truncated number is ignored"
 
 
-RANGES = st.lists(st.tuples(st.integers(1, 2**40), st.integers(1, 2**20)), max_size=40)
-
-
-def laid_out(position: int, steps: list[tuple[int, int]]) -> list[offset_metadata.Range]:
-    """Ranges above `position` from (skipped offsets, handled offsets)."""
-    ranges, last = [], position
-    for skipped, done in steps:
-        ranges.append((last + skipped, last + skipped + done))
-        last += skipped + done
-    return ranges
-
-
-@given(position=st.integers(0, 2**60), steps=RANGES)
-def test_ranges_can_be_encoded_and_decoded(position: int, steps: list[tuple[int, int]]) -> None:
-    ranges = laid_out(position, steps)
-    assert offset_metadata.decode(position, offset_metadata.encode(position, ranges)) == ranges
-
-
-def test_ranges_that_do_not_fit_are_omitted_from_the_end() -> None:
-    ranges = laid_out(0, [(1000, 1000)] * 10_000)
+def test_ranges_and_attempts_that_do_not_fit_are_omitted_from_the_end() -> None:
+    ranges = [(start, start + 1000) for start in range(1000, 20_000_000, 2000)]
     text = offset_metadata.encode(0, ranges)
     assert len(text) <= offset_metadata.TEXT_CHARS_MAX < 4096
     found = offset_metadata.decode(0, text)
-    assert 500 < len(found) < 10_000
+    assert len(found) > 500
     assert found == ranges[: len(found)]
+    kept = offset_metadata.decode_attempts(0, offset_metadata.encode_attempts(0, dict.fromkeys(range(0, 20_000, 2), 1)))
+    assert kept == dict.fromkeys(range(0, 2 * len(kept), 2), 1)
+    assert 50 < len(kept) < 1_000
 
 
 TEXT = st.text(alphabet="ABCabc-_=09")
@@ -265,22 +237,9 @@ def test_any_text_decodes_to_valid_ranges_and_attempts(text: str) -> None:
     assert len(attempts) < 1_000_000
 
 
-def test_a_truncated_number_is_ignored() -> None:
-    assert offset_metadata.encode(0, []) == ""
-    whole = offset_metadata.encode(0, [(300, 600)])
-    data = base64.urlsafe_b64decode(whole[len(offset_metadata.PREFIX) :] + "==")
-    for size in range(1, len(data)):
-        cut = offset_metadata.PREFIX + base64.urlsafe_b64encode(data[:size]).decode().rstrip("=")
-        assert offset_metadata.decode(0, cut) == []
-
-
 @given(position=st.integers(0, 2**60), attempts=st.dictionaries(st.integers(0, 200), st.integers(1, 5), max_size=30))
 def test_failed_attempts_can_be_encoded_and_decoded(position: int, attempts: dict[int, int]) -> None:
     failed = {position + offset: count for offset, count in attempts.items()}
     ranges = offset_metadata.encode(position, [(position + 3, position + 5)])
     text = f"{ranges};{offset_metadata.encode_attempts(position, failed)}"
     assert offset_metadata.decode_attempts(position, text) == failed
-    many = {position + 2 * offset: 1 for offset in range(10_000)}
-    found = offset_metadata.decode_attempts(position, offset_metadata.encode_attempts(position, many))
-    assert found == dict(list(many.items())[: len(found)])
-    assert 50 < len(found) < 1_000

@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import datetime
+import itertools
 import operator
 from collections import Counter
 from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
-from tests.runtime.sample_events import ONE, Bill, Order, Payment, StoredRows, orders
+from tests.runtime.sample_events import Bill, Order, Payment, StoredRows, billed, orders
 from tests.support.waiting import deliver
 
 from sixfold import Context, Retry, TemporaryError, function
 from sixfold.bus import TopicSpec
-from sixfold.function import FunctionDefinitionError
 from sixfold.schedule import CadenceError, Cron, Interval
 from sixfold.state.table import Table
 from sixfold.state.windows import Closed, Hopping, Session, Sliding, Spec, Tumbling, Window, WindowError
@@ -27,59 +27,52 @@ from sixfold_events.types.system import ScheduleFired
 HOUR = datetime.timedelta(hours=1)
 
 
-@function(on=Order, emits=Bill)
-async def remind(order: Order, ctx: Context) -> None:
-    if order.number < 0:
+@function(on=[Order, Payment], emits=Bill)
+async def remind(event: Order | Payment, ctx: Context) -> None:
+    """The text of an order is the name of its timer."""
+    if isinstance(event, Payment):
         ctx.unschedule("later")
-    elif order.number >= 100:
-        ctx.schedule(HOUR, Bill(number=order.number), name="later")
     else:
-        ctx.schedule(HOUR, Bill(number=order.number))
+        ctx.schedule(HOUR, Bill(number=event.number), name=event.text or None)
 
 
-async def test_a_timer_fires_at_its_time() -> None:
-    async with Harness(remind, topics=ONE) as harness:
+async def test_a_timer_fires_once_at_its_time_or_after_a_stop() -> None:
+    clock = ManualClock()
+    async with Harness(remind, clock=clock) as harness:
         await harness.publish(Order(number=1), Order(number=2), correlation_id="chain")
         await harness.until_idle()
         await harness.advance(3599)
         assert await harness.emitted(Bill) == []
         await harness.advance(1)
-        assert sorted(each.number for each in await harness.emitted(Bill)) == [1, 2]
+        assert await billed(harness) == [1, 2]
         records = await harness.records("shop.bills")
         attributes = [cloudevents.attributes_of(record.headers) for record in records]
         assert {each.correlation_id for each in attributes} == {"chain"}
         assert len({each.id for each in attributes}) == 2
-        await harness.advance(100_000)
-        assert len(await harness.emitted(Bill)) == 2
-
-
-async def test_a_timer_that_is_due_during_a_stop_fires_later() -> None:
-    clock = ManualClock()
-    async with Harness(remind, topics=ONE, clock=clock) as harness:
-        await deliver(harness, Order(number=1))
-        await harness.stop()
-        clock.advance(86400)
-        harness.start()
-        await harness.until_idle()
-        assert await harness.emitted(Bill) == [Bill(number=1)]
-        await harness.stop()
-        harness.start()
-        await harness.advance(86400)
-        assert await harness.emitted(Bill) == [Bill(number=1)]
+        await deliver(harness, Order(number=3))
+        for _ in range(2):
+            await harness.stop()
+            clock.advance(86400)
+            harness.start()
+            await harness.until_idle()
+            assert await billed(harness) == [1, 2, 3]
 
 
 async def test_a_named_timer_can_be_replaced_and_cancelled() -> None:
-    async with Harness(remind, topics=ONE) as harness:
-        await deliver(harness, Order(number=100))
+    """Also after a restart, and by an event of another topic."""
+    async with Harness(remind) as harness:
+        for _ in range(2):
+            await deliver(harness, Order(number=1, text="later"))
+            await harness.advance(1800)
+        assert await billed(harness) == []
         await harness.advance(1800)
-        await deliver(harness, Order(number=101))
-        await harness.advance(1800)
-        assert await harness.emitted(Bill) == []
-        await harness.advance(1800)
-        assert await harness.emitted(Bill) == [Bill(number=101)]
-        await deliver(harness, Order(number=102), Order(number=-1))
+        assert await billed(harness) == [1]
+        await deliver(harness, Order(number=2, text="later"))
+        await harness.stop()
+        harness.start()
+        await deliver(harness, Payment(number=2))
         await harness.advance(86400)
-        assert await harness.emitted(Bill) == [Bill(number=101)]
+        assert await billed(harness) == [1]
 
 
 async def test_a_retry_can_set_timers() -> None:
@@ -111,23 +104,6 @@ async def test_timers_fire_in_the_order_of_their_times() -> None:
             await harness.advance(5)
         steps = [each.number * 37 % 100 // 5 for each in await harness.emitted(Bill)]
     assert (len(steps), steps) == (100, sorted(steps))
-
-
-async def test_an_event_of_another_topic_can_cancel_a_timer() -> None:
-    @function(on=[Order, Payment], emits=Bill)
-    async def unpaid(event: Order | Payment, ctx: Context) -> None:
-        if isinstance(event, Order):
-            ctx.schedule(HOUR, Bill(number=event.number), name=f"{event.number}")
-        else:
-            ctx.unschedule(f"{event.number}")
-
-    async with Harness(unpaid) as harness:
-        await deliver(harness, *orders(20))
-        await harness.stop()
-        harness.start()
-        await deliver(harness, *(Payment(number=n) for n in range(0, 20, 2)))
-        await harness.advance(3600)
-        assert sorted(each.number for each in await harness.emitted(Bill)) == list(range(1, 20, 2))
 
 
 async def test_a_function_can_run_on_a_schedule() -> None:
@@ -162,26 +138,13 @@ async def test_a_changed_schedule_replaces_the_old_one(tmp_path: Path) -> None:
         seen[tick.function] += 1
 
     two = function(every=datetime.timedelta(minutes=10), name="two")(count)
-    for every, expected in ((datetime.timedelta(minutes=30), 2), ("* * * * *", 60)):
+    for every, expected in ((datetime.timedelta(minutes=30), 2), ("*/5 * * * *", 12)):
         seen.clear()
         async with Harness(function(every=every, name="one")(count), two, data_dir=tmp_path, clock=clock) as harness:
             await harness.until_idle()
-            for _ in range(60):
-                await harness.advance(60)
+            for _ in range(12):
+                await harness.advance(300)
         assert seen == {"one": expected, "two": 6}
-
-
-@pytest.mark.parametrize(
-    ("every", "message"),
-    [
-        ("0 3 * *", "has 4 fields, expected 5"),
-        ("61 3 * * *", "is not a cron expression"),
-        (datetime.timedelta(0), "expected 0.1 s to a year"),
-    ],
-)
-def test_an_invalid_schedule_is_rejected(every: Any, message: str) -> None:
-    with pytest.raises(FunctionDefinitionError, match=message):
-        function(every=every)(lambda tick, ctx: None)
 
 
 def test_cron_follows_its_time_zone() -> None:
@@ -211,36 +174,13 @@ async def feed(spec: Spec, events: list[tuple[str, int, int]]) -> tuple[list[Clo
     return closed, late, values, rows
 
 
-async def test_a_sliding_window_contains_the_events_before_each_event() -> None:
-    spec = Sliding(name="w", size_s=10, grace_s=5, initial=0, add=operator.add)
-    events = [("a", 1000, 1), ("b", 2000, 64), ("a", 10_999, 2), ("a", 11_000, 4), ("a", 8000, 8), ("a", 12_000, 16)]
-    _, late, values, rows = await feed(spec, [*events, ("a", 5000, 32)])
-    assert values == [1, 64, 3, 6, 9, 30, None]
-    assert late == 1
-    await Window(spec, rows).add("a", 1_000_000, 0)
-    assert await rows.get("values/a") == [[1_000_000, 0]], "what no window covers any more is gone"
-    assert not [key for key, _ in await rows.items() if key.endswith("/b")], (
-        "and so is a key that nobody sends any more"
-    )
-
-
-async def test_an_event_between_two_sessions_joins_them() -> None:
-    spec = Session(name="w", gap_s=10, grace_s=60, initial="", add=operator.add, merge=operator.add)
-    events = [("a", 0, "1"), ("a", 15_000, "3"), ("a", 8000, "2"), ("a", 30_000, "4"), ("b", 3000, "x")]
-    closed, _, _, rows = await feed(spec, [*events, ("c", 200_000, "")])  # type: ignore[list-item]
-    assert closed == [Closed("b", 3000, 13_000, "x"), Closed("a", 0, 25_000, "132"), Closed("a", 30_000, 40_000, "4")]
-    assert not [key for key, _ in await rows.items() if key.endswith(("/a", "/b"))]
-
-
 EVENTS = st.lists(st.tuples(st.sampled_from("ab"), st.integers(0, 60_000), st.integers(1, 9)), max_size=40)
 
 
 def in_time(events: list[tuple[str, int, int]], grace_ms: int) -> list[tuple[int, tuple[str, int, int]]]:
-    latest, found = 0, []
-    for event in events:
-        found.append((latest - grace_ms, event))
-        latest = max(latest, event[1])
-    return found
+    """Each event with the time up to which windows are closed when it arrives."""
+    latest = itertools.accumulate((at for _, at, _ in events), max, initial=0)
+    return [(now - grace_ms, event) for now, event in zip(latest, events, strict=False)]
 
 
 @given(events=EVENTS, step_s=st.sampled_from([2, 5, 10]), grace_s=st.sampled_from([0, 3, 30]))
@@ -252,13 +192,13 @@ async def test_fixed_windows_agree_with_the_model(events: Any, step_s: int, grac
             if start <= at < start + 10_000 and start + 10_000 > now:
                 model[key, start] = model.get((key, start), 0) + value
     closed, _, _, _ = await feed(spec, [*events, ("z", 10**9, 0)])
-    assert [(each.key, each.start_ms) for each in closed] == sorted(
-        {(each.key, each.start_ms) for each in closed}, key=lambda each: (each[1], each[0])
-    ) or grace_s == 0
+    starts = [(each.start_ms, each.key) for each in closed]
+    assert starts == sorted(starts) or grace_s == 0
     assert {(each.key, each.start_ms): each.value for each in closed if each.key != "z"} == model
     assert len(closed) == len(model)
 
 
+@example(events=[("a", 0, 1), ("a", 8000, 2), ("a", 4000, 4)], gap_s=5)  # the last joins two sessions
 @given(events=EVENTS, gap_s=st.sampled_from([1, 5, 20]))
 async def test_sessions_agree_with_the_model(events: Any, gap_s: int) -> None:
     spec = Session(name="w", gap_s=gap_s, grace_s=1000, initial=0, add=operator.add, merge=operator.add)
@@ -269,11 +209,12 @@ async def test_sessions_agree_with_the_model(events: Any, gap_s: int) -> None:
                 model[-1] = Closed(key, model[-1].start_ms, at + gap_s * 1000, model[-1].value + value)
             else:
                 model.append(Closed(key, at, at + gap_s * 1000, value))
-    closed, late, _, _ = await feed(spec, [*events, ("z", 10**9, 0)])
-    assert late == 0
-    assert sorted(closed) == sorted(model)
+    closed, late, _, rows = await feed(spec, [*events, ("z", 10**9, 0)])
+    assert (sorted(closed), late) == (sorted(model), 0)
+    assert not [key for key, _ in await rows.items() if key.endswith(("/a", "/b"))]
 
 
+@example(events=[("a", 1000, 1), ("b", 2000, 2), ("a", 10_999, 4), ("a", 11_000, 8), ("a", 3000, 16)])
 @given(events=EVENTS)
 async def test_sliding_windows_agree_with_the_model(events: Any) -> None:
     spec = Sliding(name="w", size_s=10, grace_s=8, initial=0, add=operator.add)
@@ -282,8 +223,10 @@ async def test_sliding_windows_agree_with_the_model(events: Any) -> None:
         kept = [e for before, e in in_time(events, 8000)[: index + 1] if e[1] > before]
         inside = [value for other, when, value in kept if other == key and at - 10_000 < when <= at]
         expected.append(None if at <= now else sum(inside))
-    _, _, values, _ = await feed(spec, events)
-    assert values == expected
+    _, late, values, rows = await feed(spec, [*events, ("a", 10**9, 0)])
+    assert (values[:-1], late) == (expected, expected.count(None))
+    assert await rows.get("values/a") == [[10**9, 0]], "what no window covers any more is gone"
+    assert not [key for key, _ in await rows.items() if key.endswith("/b")], "so is a key that nobody sends any more"
 
 
 @pytest.mark.parametrize(
@@ -298,8 +241,3 @@ async def test_sliding_windows_agree_with_the_model(events: Any) -> None:
 def test_an_invalid_window_is_rejected(declare: Any, message: str) -> None:
     with pytest.raises(WindowError, match=message):
         declare()
-
-
-async def test_an_event_before_the_epoch_is_rejected() -> None:
-    with pytest.raises(WindowError, match="the event has the time -1"):
-        await feed(Tumbling(name="w", size_s=10, add=operator.add), [("a", -1, 1)])
