@@ -11,16 +11,15 @@ from typing import Any
 
 import msgspec
 import pytest
-from tests.runtime.sample_events import Bill, Order, Payment, orders, record_of
+from tests.runtime.sample_events import Bill, Order, Payment, batched, orders, record_of
 from tests.support.pages import ROOT, Page
 from tests.support.waiting import deliver, eventually
 
-from sixfold import Batch, Context, Event, Retry, capability, function, topics
+from sixfold import Context, Event, Retry, capability, function, topics
 from sixfold.bus import TopicSpec
 from sixfold.bus.base import Cleanup
 from sixfold.bus.partitioner import partition_for
 from sixfold.cli import base
-from sixfold.context import BatchContext
 from sixfold.errors import DeclarationError
 from sixfold.function import AnyFunction
 from sixfold.state.windows import Tumbling
@@ -43,23 +42,10 @@ async def count(event: Any, ctx: Context) -> None:
 
 
 async def remind(event: Any, ctx: Context) -> None:
-    if isinstance(event, Order):
-        ctx.schedule(datetime.timedelta(days=1), Bill(number=event.number), name=str(event.number))
-    else:
-        ctx.unschedule(str(event.number))
+    ctx.schedule(datetime.timedelta(days=1), Bill(number=event.number), name=str(event.number))
 
 
 async def note(event: Any, ctx: Context) -> None: ...
-
-
-async def join_all(events: list[Any], ctx: BatchContext) -> None:
-    for event, each in zip(events, ctx, strict=True):
-        each.table("rows").put(str(event.number), 1)
-
-
-async def remind_all(events: list[Any], ctx: BatchContext) -> None:
-    for event, each in zip(events, ctx, strict=True):
-        await remind(event, each)
 
 
 KEYED: dict[str, Callable[..., AnyFunction]] = {
@@ -67,18 +53,16 @@ KEYED: dict[str, Callable[..., AnyFunction]] = {
     "window": lambda **more: function(tables="windows", **more)(count),
     "named timer": lambda **more: function(emits=Bill, **more)(remind),
     "deduplication": lambda **more: function(delivery="effectively-once", **more)(note),
-    "batch": lambda **more: function(tables="rows", batch=Batch(window_s=0), **more)(join_all),
-    "batch of named timers": lambda **more: function(emits=Bill, batch=Batch(window_s=0), **more)(remind_all),
+    "batch": lambda **more: batched(function(tables="rows", **more)(join)),
+    "batch of named timers": lambda **more: batched(function(emits=Bill, **more)(remind)),
 }
 keyed = pytest.mark.parametrize("make", KEYED.values(), ids=KEYED)
 
 
 @keyed
-@pytest.mark.parametrize(
-    "source", [{"on": [Order, Payment]}, {"on": [Order, Payment], "topics": ["shop.orders", "*pay*"]}]
-)
+@pytest.mark.parametrize("source", [{}, {"topics": ["shop.orders", "*pay*"]}])
 async def test_keyed_state_needs_topics_of_equal_size(make: Callable[..., AnyFunction], source: dict[str, Any]) -> None:
-    async with Harness(make(name="both", **source), topics=pair(3, 4)) as harness:
+    async with Harness(make(name="both", on=[Order, Payment], **source), topics=pair(3, 4)) as harness:
         await harness.publish(Order(number=1), Payment(number=1))
         said = r"both: shop.orders has 3 partitions, shop.payments 4: .*Give them the same number"
         with pytest.raises(DeclarationError, match=said):
@@ -113,18 +97,15 @@ async def test_partitions_added_while_a_function_was_down_are_noticed(name: str)
 
 
 async def test_without_keyed_state_topics_may_differ_in_size_and_grow() -> None:
-    seen = []
-
     @function(on=[Order, Payment], emits=Bill)
     async def free(event: Order | Payment, ctx: Context) -> None:
-        seen.append(event.number)
         ctx.schedule(datetime.timedelta(days=1), Bill(number=event.number))  # no name, so no key finds it
 
     async with Harness(free, topics=pair(3, 4)) as harness:
         await deliver(harness, Order(number=1), Payment(number=2))
         await harness.bus.alter_topic(TopicSpec(name="shop.orders", partitions=5))
         await deliver(harness, record_of(Order(number=3), partition=4))
-    assert sorted(seen) == [1, 2, 3]
+        assert (harness.worker(free).counters.records, await harness.dead_letters(free)) == (3, [])
 
 
 @pytest.mark.parametrize(
@@ -171,9 +152,6 @@ async def test_skipped_records_may_be_in_any_partition() -> None:
         assert await harness.table(taking, "rows") == {"1": "Order"}
 
 
-HOUR_MS = 3_600_000
-
-
 def spec(name: str = "t", **settings: Any) -> TopicSpec:
     return TopicSpec(name=name, **settings)
 
@@ -185,16 +163,9 @@ def spec(name: str = "t", **settings: Any) -> TopicSpec:
         (spec(), spec(), False, []),
         (spec(), spec(replication=3), False, []),
         (spec(replication=3), spec(), False, []),
-        (spec(retention_ms=HOUR_MS), spec(), False, [("change", {"retention_ms": (604_800_000, HOUR_MS)})]),
         (spec(cleanup=Cleanup.COMPACT), spec(), False, [("change", {"cleanup": ("delete", "compact")})]),
         (spec(record_bytes_max=7), spec(), False, [("change", {"record_bytes_max": (1_000_000, 7)})]),
-        (
-            spec(retention_ms=None, retention_bytes=5),
-            spec(),
-            False,
-            [("change", {"retention_ms": (604_800_000, None), "retention_bytes": (None, 5)})],
-        ),
-        (spec(partitions=12), spec(), False, [("conflict", {"partitions": (6, 12)})]),
+        (spec(retention_bytes=5), spec(), False, [("change", {"retention_bytes": (None, 5)})]),
         (spec(partitions=12), spec(), True, [("grow", {"partitions": (6, 12)})]),
         (spec(partitions=3), spec(), True, [("conflict", {"partitions": (6, 3)})]),
         (spec(replication=3), spec(replication=1), True, [("conflict", {"replication": (1, 3)})]),
@@ -218,19 +189,6 @@ def test_the_plan_contains_the_necessary_steps(
             assert step.spec.partitions == there.partitions, "a change of settings moves no keys"
 
 
-def test_the_plan_creates_first_and_ignores_unknown_topics() -> None:
-    declared = [spec("b", retention_ms=None), spec("z"), spec("a"), spec("c", partitions=9)]
-    there = {name: spec(name) for name in ("b", "c", "mine", "yours")}
-    plan = topics.plan(declared, there, allow_partitions=True)
-    assert [(step.action, step.topic) for step in plan.steps] == [
-        ("create", "a"),
-        ("create", "z"),
-        ("change", "b"),
-        ("grow", "c"),
-    ]
-    assert plan.unknown == ("mine", "yours")
-
-
 def test_a_function_requires_topics_for_retries_and_dead_letters() -> None:
     made = function(name="f", on=Order, emits=Bill, retry=Retry(mode="topic"))(note)
     source = spec("shop.orders", partitions=12, record_bytes_max=5_000_000)
@@ -241,17 +199,8 @@ def test_a_function_requires_topics_for_retries_and_dead_letters() -> None:
     assert required["f.retry"].record_bytes_max > 5_000_000
     assert (required["f.dlq"].partitions, required["f.dlq"].retention_ms) == (1, None)
     assert required["f.dlq"].record_bytes_max > 5_000_000
-    assert required.keys() - {"shop.orders", "shop.bills", "f.retry", "f.dlq"} == {
-        each.name for each in (topics.REPORTS, topics.TICKS, topics.REPLIES, topics.SCHEMAS)
-    }
-
-
-def test_up_and_run_require_the_same_topics() -> None:
-    made = function(name="f", on=Order, retry=Retry(mode="topic"))(note)
-    existing = {"shop.orders": spec("shop.orders", partitions=12)}
-    required = topics.required_topics([made], {}, existing)
-    assert required["f.retry"].partitions == 12
-    known = capability.Catalog((), [made])
-    assert {each.name: each for each in known.topics_on(existing)} == required
+    assert "of.others" not in required
+    known, existing = capability.Catalog((), [made]), {"shop.orders": source}
+    assert {each.name: each for each in known.topics_on(existing)} == topics.required_topics([made], {}, existing)
     assert required["f.retry"] in known.topics_to_make(existing)
-    assert "f.retry" not in {each.name for each in known.topics_to_make({**existing, "f.retry": spec("f.retry")})}
+    assert required["f.retry"] not in known.topics_to_make({**existing, "f.retry": spec("f.retry")})

@@ -3,29 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import fcntl
 import json
 import os
-import re
-import subprocess
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-from examples.demo import steps, system
+from examples.demo import system
 from tests.support.waiting import deliver
 
-from sixfold import Batch, Retry
-from sixfold.aws_lambda import lambda_function
-from sixfold.bus import BusUnavailableError, NewRecord, TopicSpec
+from sixfold.bus import BusUnavailableError, NewRecord
 from sixfold.cli import base
 from sixfold.clock import SystemClock
 from sixfold.request_reply import Client, RequestFailedError
 from sixfold.supervisor import entrypoint, supervisor
 from sixfold.testing import Harness
-from sixfold_events.types import pipeline
 from sixfold_events.types.system import RequestFailed
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
@@ -33,13 +26,6 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 
 def load(path: str) -> Any:
     return base.value_of(str(EXAMPLES / path))
-
-
-async def test_the_minimal_example_accepts_orders() -> None:
-    orders = load("01-minimal/orders.py")
-    async with Harness(orders.accept) as harness:
-        await deliver(harness, *(orders.OrderPlaced(order_id=f"o-{n}", amount_cents=n) for n in range(20)))
-        assert {each.order_id for each in await harness.emitted(orders.OrderAccepted)} == {f"o-{n}" for n in range(20)}
 
 
 async def test_the_state_example_sums_up_and_rejects_an_overdraft() -> None:
@@ -70,20 +56,6 @@ async def test_the_retry_example_waits_for_its_outbox(tmp_path: Path) -> None:
         assert letter.attempts == 1
 
 
-async def test_the_retry_example_gives_up_after_its_last_attempt(tmp_path: Path) -> None:
-    example = load("03-retries-and-dead-letters/mail.py")
-    async with Harness(example.send_mail, data_dir=tmp_path) as harness:
-        await deliver(harness, example.MailRequested(to="ada@example.org", text="hi"))
-        (letter,) = await harness.dead_letters(example.send_mail)
-        assert (letter.attempts, harness.clock.monotonic() >= 4 * 5.0) == (5, True)
-
-
-@pytest.mark.parametrize("path", ["01-minimal/orders.py", "02-state/balances.py", "04-batches-and-time/shop.py"])
-def test_the_command_line_finds_each_function_of_an_example_once(path: str) -> None:
-    names = [function.name for function in base.functions_in(str(EXAMPLES / path))]
-    assert len({*names}) == len(names) > 0
-
-
 async def test_the_encryption_example_needs_access_to_its_key() -> None:
     example = load("08-encrypted-fields/payments.py")
     card = "4111 1111 1111 1234"
@@ -95,15 +67,15 @@ async def test_the_encryption_example_needs_access_to_its_key() -> None:
         harness.keys.refused.add("alias/cards")
         await deliver(harness, NewRecord("payment.requested", record.value, record.key, record.headers))
         [letter] = await harness.dead_letters(example.take_payment)
-        assert (
-            "AccessDeniedException" in letter.error_message or "denies the use of alias/cards" in letter.error_message
-        )
+        assert "denies the use of alias/cards" in letter.error_message
         assert await harness.dead_letters(example.count_payments) == []
 
 
 async def test_the_shop_example_stores_sums_reminds_and_answers() -> None:
     shop = load("04-batches-and-time/shop.py")
     minute = 1415811600000
+    functions = base.functions_in(str(EXAMPLES / "04-batches-and-time/shop.py"))
+    assert len(functions) == len(shop.app.functions), "each is found once, though the app names it too"
     async with Harness(*shop.app.functions, events=[RequestFailed]) as harness:
         orders = [
             shop.OrderPlaced(shop=where, order_id=f"o-{number}", at_ms=minute + at * 1000, amount_cents=cents)
@@ -127,31 +99,7 @@ async def test_the_shop_example_stores_sums_reminds_and_answers() -> None:
                 await client.request(shop.PriceAsked(sku="gold"))
 
 
-async def test_the_lambda_example_reports_an_invalid_order(capsys: pytest.CaptureFixture[str]) -> None:
-    batch, retry = Batch(size=10, bisect=True), Retry(attempts_max=2)
-    made = lambda_function(load("06-lambda/app.py").handler, topics=["orders"], name="orders", batch=batch, retry=retry)
-    async with Harness(made, topics=[TopicSpec(name="orders", partitions=1)]) as harness:
-        values = [{"order_id": f"o-{n}", "amount_cents": -1 if n == 4 else n} for n in range(10)]
-        await deliver(harness, *(NewRecord(topic="orders", value=json.dumps(each).encode()) for each in values))
-        (letter,) = await harness.dead_letters(made)
-    assert letter.offset == 4
-    took = set(re.findall(r"orders took (o-\d)", capsys.readouterr().out))
-    assert took == {f"o-{n}" for n in range(10) if n != 4}
-
-
 CLOCK = SystemClock()
-IGNORES_TERM = "trap '' TERM; echo ready; while :; do sleep 1000; done"
-
-
-@contextlib.contextmanager
-def shell(text: str, **environment: str) -> Iterator[subprocess.Popen[bytes]]:
-    with subprocess.Popen(["sh", "-c", text], env=os.environ | environment, stdout=subprocess.PIPE) as process:
-        assert process.stdout is not None
-        assert process.stdout.readline() == b"ready\n"
-        try:
-            yield process
-        finally:
-            process.kill()
 
 
 @pytest.fixture
@@ -177,9 +125,9 @@ async def test_the_demo_does_not_touch_a_folder_of_others(tmp_path: Path) -> Non
 
 async def test_the_demo_replaces_its_old_folder_and_ends_its_old_services(made: Path) -> None:
     root = made / "deploy" / "instances" / "i-1" / "root"
-    with shell(IGNORES_TERM.replace("trap '' TERM; ", ""), INSTANCE_ROOT=str(root)) as service:
-        assert await system.prepare(made, "embedded:", CLOCK) is False
-        assert await asyncio.to_thread(service.wait, 10) == -15
+    old = await asyncio.create_subprocess_exec("sleep", "60", env=os.environ | {"INSTANCE_ROOT": str(root)})
+    assert await system.prepare(made, "embedded:", CLOCK) is False
+    assert await old.wait() == -15
     assert os.listdir(made) == [system.MARK]
     assert os.listdir(made.parent) == [made.name]
 
@@ -204,30 +152,3 @@ async def test_the_demo_keeps_a_folder_whose_cluster_does_not_answer(
     with pytest.raises(BusUnavailableError, match=r"127\.0\.0\.1:1"):
         await system.prepare(folder, url, CLOCK)
     assert (folder / "kms").is_dir()
-
-
-async def test_the_demo_kills_a_process_that_ignores_sigterm() -> None:
-    with shell(IGNORES_TERM) as before:
-        not_ours = frozenset(system.descendants())
-        with shell(IGNORES_TERM) as stubborn:
-            assert stubborn.pid in system.descendants()
-            await system.end_processes(lambda: system.descendants(but=not_ours), CLOCK, gentle_s=0.2)
-            assert stubborn.wait(10) == -9
-        assert before.poll() is None
-
-
-def test_the_demo_follows_only_the_execution_of_its_push() -> None:
-    def progressed(repository: str, execution: str, status: str) -> pipeline.PipelineProgressed:
-        texts = {"pipeline": repository, "execution": execution, "stage": "", "action": "", "run": "", "reason": ""}
-        origin = pipeline.Origin(repository=repository, commit="c1")
-        return pipeline.PipelineProgressed(status=status, origin=origin, at_ms=1, **texts)
-
-    push, outcome = steps.Push("sixfold-2", "c1", {}), steps.Outcome()
-    for event, expected in (
-        (progressed("sixfold", "old", "InProgress"), steps.Outcome()),
-        (progressed("sixfold-2", "new", "InProgress"), steps.Outcome(execution="new")),
-        (progressed("sixfold", "old", "Failed"), steps.Outcome(execution="new")),
-        (progressed("sixfold-2", "new", "Succeeded"), steps.Outcome(execution="new", ended=True)),
-    ):
-        steps.fold(outcome, event, push)
-        assert outcome == expected

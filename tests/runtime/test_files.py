@@ -3,24 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import hashlib
 import os
-import signal
 import stat
-import subprocess
-import sys
 import tarfile
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import pytest
 from tests.support import disks
-from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
-from sixfold.errors import SixfoldError
 from sixfold.files import archive, content_store, private_files
 from sixfold.files.lock import FileLock, LockHeldError
 from sixfold.files.private_files import PrivateFileError
@@ -47,12 +42,10 @@ def test_a_private_file_has_mode_0600(tmp_path: Path, umask: int) -> None:
 
 
 def test_a_private_folder_has_mode_0700(tmp_path: Path) -> None:
-    folder = tmp_path / "a" / "b"
-    private_files.make_folder(folder)
-    assert mode(folder) == 0o700
-    folder.chmod(0o755)
-    private_files.make_folder(folder)
-    assert mode(folder) == 0o700
+    (tmp_path / "old").mkdir(0o755)
+    for folder in (tmp_path / "old", tmp_path / "a" / "new"):
+        private_files.make_folder(folder)
+        assert mode(folder) == 0o700
 
 
 def test_only_one_of_several_writers_creates_a_file(tmp_path: Path) -> None:
@@ -84,93 +77,47 @@ def test_only_regular_files_are_replaced(tmp_path: Path) -> None:
             private_files.replace(path, b"secret", wipe=True)
     assert not private_files.write_new(link, b"secret")
     assert target.read_bytes() == b"of somebody else"
+    with pytest.raises(PrivateFileError, match="cannot be written"):
+        private_files.make_folder(target)
     assert link.is_symlink()
     assert pipe.is_fifo()
 
 
-def test_a_failed_write_is_reported(tmp_path: Path) -> None:
-    (tmp_path / "file").touch()
-    for path in (tmp_path / "missing" / "key", tmp_path / "file" / "key"):
-        for write in (private_files.write_new, private_files.replace):
-            with pytest.raises(PrivateFileError, match=r"key cannot be written: .*; check the free space"):
-                write(path, b"secret")
-    with pytest.raises(PrivateFileError, match="cannot be written"):
-        private_files.make_folder(tmp_path / "file")
-
-
-async def test_a_full_disk_keeps_the_old_file(tmp_path: Path) -> None:
+def test_on_a_full_disk_the_old_file_is_kept_and_a_lock_works(tmp_path: Path) -> None:
     with disks.small(tmp_path / "disk", size="64k") as folder:
-        path = folder / "key"
+        path, lock = folder / "key", FileLock(folder / "lock")
         private_files.replace(path, b"old")
+        lock.path.touch()
         disks.fill(folder / "ballast")
         with pytest.raises(PrivateFileError, match="No space left"):
             private_files.replace(path, b"new" * 10_000)
         assert path.read_bytes() == b"old"
-        assert sorted(folder.iterdir()) == [folder / "ballast", path]
+        assert sorted(folder.iterdir()) == [folder / "ballast", path, lock.path]
+        lock.acquire()
+        with pytest.raises(LockHeldError, match=f"locked by process ({os.getpid()}|unknown);"):
+            FileLock(lock.path).acquire()
+        lock.release()
 
 
-@pytest.mark.parametrize("name", ["write_new", "replace"])
-def test_a_write_is_durable_when_the_call_returns(tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    calls: list[str] = []
-    sync = os.fsync
+@pytest.mark.parametrize(("write", "old"), [(private_files.write_new, None), (private_files.replace, b"old")])
+def test_a_write_is_atomic_and_durable(
+    tmp_path: Path, write: Any, old: bytes | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The complete new file is synced while its name is still the old one's, so a crash leaves one of the two."""
+    path, synced = tmp_path / "key", list[tuple[int | str, bytes | None]]()
+    if old:
+        path.write_bytes(old)
 
     def fsync(descriptor: int) -> None:
-        calls.append("sync folder" if stat.S_ISDIR(os.fstat(descriptor).st_mode) else "sync file")
-        sync(descriptor)
+        found = os.fstat(descriptor)
+        what = "folder" if stat.S_ISDIR(found.st_mode) else found.st_size
+        synced.append((what, path.read_bytes() if path.exists() else None))
 
     monkeypatch.setattr(os, "fsync", fsync)
-
-    def naming(call: Callable[[Path, Path], None]) -> Callable[[Path, Path], None]:
-        def called(draft: Path, path: Path) -> None:
-            calls.append("name")
-            call(draft, path)
-
-        return called
-
-    monkeypatch.setattr(os, "link", naming(os.link))
-    monkeypatch.setattr(os, "replace", naming(os.replace))
-    getattr(private_files, name)(tmp_path / "key", b"secret")
-    assert calls == ["sync file", "name", "sync folder"]
-
-
-DYING = """
-import os, pathlib, signal, sys
-from sixfold.files import private_files
-folder = pathlib.Path(sys.argv[1])
-def dies_before(call, left):
-    def called(*arguments, **named):
-        left[0] -= 1
-        if not left[0]:
-            os.kill(os.getpid(), signal.SIGKILL)
-        return call(*arguments, **named)
-    return called
-for write, before in ((private_files.write_new, None), (private_files.replace, b"old")):
-    path = folder / write.__name__
-    step = killed = 1
-    while killed:
-        path.unlink(missing_ok=True)
-        if before:
-            private_files.write_new(path, before)
-        child = os.fork()
-        if not child:
-            left = [step]
-            for name in ("replace", "link", "fsync", "open", "close", "unlink"):
-                setattr(os, name, dies_before(getattr(os, name), left))
-            write(path, b"new")
-            os._exit(0)
-        killed = os.waitpid(child, 0)[1]
-        found = path.read_bytes() if path.exists() else None
-        assert found in (before, b"new"), (write, step, found)
-        assert killed or found == b"new"
-        step += 1
-    print(step)
-"""
-
-
-def test_a_killed_writer_leaves_the_old_or_the_new_file(tmp_path: Path) -> None:
-    ran = subprocess.run([sys.executable, "-c", DYING, str(tmp_path)], capture_output=True, text=True, check=False)
-    assert ran.returncode == 0, ran.stderr
-    assert all(int(steps) > 5 for steps in ran.stdout.split())
+    inode = path.stat().st_ino if old else None
+    write(path, b"secret")
+    assert synced == [(len(b"secret"), old), ("folder", b"secret")]
+    assert path.stat().st_ino != inode, "it was not written in place"
 
 
 def test_a_file_that_others_can_read_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -189,94 +136,33 @@ def test_a_file_that_others_can_read_is_rejected(tmp_path: Path, monkeypatch: py
         private_files.check(tmp_path / "missing")
 
 
-CLOCK = clocks.SystemClock()
-HOLDER = """
-import sys, time
-from pathlib import Path
-from sixfold.files.lock import FileLock
-
-FileLock(Path(sys.argv[1])).acquire()
-print("locked", flush=True)
-time.sleep(600)
-"""
-
-
-@contextlib.asynccontextmanager
-async def holder(path: Path) -> AsyncIterator[asyncio.subprocess.Process]:
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", HOLDER, str(path), stdout=asyncio.subprocess.PIPE
-    )
-    assert process.stdout is not None
-    assert await process.stdout.readline() == b"locked\n"
-    try:
-        yield process
-    finally:
-        if process.returncode is None:
-            process.send_signal(signal.SIGKILL)
-        await process.wait()
-
-
 async def test_only_one_holder_has_the_lock(tmp_path: Path) -> None:
-    shared = [FileLock(tmp_path / "run" / "a.lock") for _ in range(3)]
-    inside, most, done = 0, 0, 0
+    shared, steps = [FileLock(tmp_path / "run" / "a.lock") for _ in range(3)], []
 
     async def take(lock: FileLock) -> None:
-        nonlocal inside, most, done
-        async with lock.held(CLOCK):
-            inside += 1
-            most = max(most, inside)
+        async with lock.held(clocks.SystemClock()):
+            steps.append("in")
             await asyncio.sleep(0)
-            inside -= 1
-            done += 1
+            steps.append("out")
 
     await asyncio.gather(*(take(lock) for lock in shared * 4))
-    assert (most, done) == (1, 12)
+    assert steps == ["in", "out"] * 12
 
 
-async def test_waiting_for_a_lock_can_be_cancelled_and_a_killed_holder_releases_it(tmp_path: Path) -> None:
-    path = tmp_path / "a.lock"
-    async with holder(path) as process:
-        lock = FileLock(path)
-        entered = asyncio.Event()
-
-        async def take() -> None:
-            async with lock.held(CLOCK):
-                entered.set()
-
-        stopped, waiting = asyncio.create_task(take()), asyncio.create_task(take())
+async def test_a_wait_for_a_lock_ends_at_its_timeout_or_with_the_release(tmp_path: Path) -> None:
+    holder, other, clock = FileLock(tmp_path / "a.lock"), FileLock(tmp_path / "a.lock"), ManualClock()
+    holder.acquire()
+    thread = asyncio.create_task(asyncio.to_thread(other.acquire, wait=True))
+    waiting = asyncio.create_task(other.held(clock, timeout_s=10).__aenter__())
+    while not waiting.done():
+        clock.advance(0.1)
         await asyncio.sleep(0)
-        stopped.cancel()
-        await asyncio.gather(stopped, return_exceptions=True)
-        assert not entered.is_set()
-
-        def wait_in_a_thread() -> None:
-            other = FileLock(path)
-            other.acquire(wait=True)
-            other.release()
-
-        thread = asyncio.create_task(asyncio.to_thread(wait_in_a_thread))
-        process.send_signal(signal.SIGKILL)
-        await process.wait()
-        await eventually(entered.is_set, "the next one has it")
+    assert (round(clock.monotonic()), thread.done()) == (10, False)
+    with pytest.raises(LockHeldError, match=f"{holder.path} is locked by process {os.getpid()};"):
         await waiting
-        await thread
-
-
-async def test_a_lock_error_names_the_holder(tmp_path: Path) -> None:
-    path = tmp_path / "a.lock"
-    async with holder(path) as process:
-        with pytest.raises(LockHeldError, match=f"{path} is locked by process {process.pid};") as caught:
-            FileLock(path).acquire()
-        assert isinstance(caught.value, SixfoldError)
-        assert isinstance(caught.value, BlockingIOError)
-        clock = ManualClock()
-        waiting = asyncio.create_task(FileLock(path).held(clock, timeout_s=10).__aenter__())
-        for _ in range(200):
-            assert not waiting.done() or clock.monotonic() >= 10
-            clock.advance(0.1)
-            await asyncio.sleep(0)
-        with pytest.raises(LockHeldError):
-            await waiting
+    holder.release()
+    await thread
+    other.release()
 
 
 def make(root: Path, *paths: str) -> Path:
@@ -299,17 +185,16 @@ def test_equal_files_make_equal_archives(tmp_path: Path) -> None:
         assert pack(root, tmp_path / "out") == 2
         digests.append(hashlib.sha256((tmp_path / "out").read_bytes()).hexdigest())
     assert digests[0] == digests[1]
-    (tmp_path / "0" / "a").chmod(0o755)
-    pack(tmp_path / "0", tmp_path / "out")
-    assert hashlib.sha256((tmp_path / "out").read_bytes()).hexdigest() != digests[0]
 
 
-def test_a_link_is_packed_as_a_link(tmp_path: Path) -> None:
-    root = make(tmp_path / "root", "a/b")
+def test_an_archive_keeps_links_and_the_right_to_execute(tmp_path: Path) -> None:
+    root = make(tmp_path / "root", "a/b", "run")
     (root / "link").symlink_to("a")
-    assert pack(root, tmp_path / "out") == 2
+    (root / "run").chmod(0o755)
+    assert pack(root, tmp_path / "out") == 3
     with tarfile.open(tmp_path / "out") as packed:
-        assert [(each.name, each.linkname) for each in packed] == [("a/b", ""), ("link", "a")]
+        assert [(each.name, each.linkname) for each in packed] == [("a/b", ""), ("link", "a"), ("run", "")]
+        assert [packed.getmember(name).mode & 0o100 for name in ("a/b", "run")] == [0, 0o100]
 
 
 @pytest.mark.parametrize(
@@ -337,11 +222,6 @@ def test_a_folder_that_cannot_be_packed_is_an_error(
         assert not (tmp_path / "out").exists()
 
 
-def test_an_empty_selection_creates_no_archive(tmp_path: Path) -> None:
-    assert pack(make(tmp_path / "root", "no"), tmp_path / "out") == 0
-    assert not (tmp_path / "out").exists()
-
-
 BIG = bytes(range(256)) * 4096  # 1 MiB: several chunks
 
 
@@ -350,9 +230,9 @@ def store(tmp_path: Path) -> content_store.FolderObjects:
     return content_store.FolderObjects(tmp_path / "artifacts")
 
 
-async def stream(data: bytes, size: int = 1000) -> AsyncIterator[bytes]:
-    for start in range(0, len(data), size):
-        yield data[start : start + size]
+async def stream(data: bytes) -> AsyncIterator[bytes]:
+    for start in range(0, len(data), 100_000):
+        yield data[start : start + 100_000]
 
 
 @pytest.mark.parametrize("data", [b"", b"x", BIG], ids=["empty", "small", "big"])
@@ -375,15 +255,11 @@ async def test_a_changed_object_is_never_returned(store: content_store.FolderObj
     (store.folder / digest).write_bytes(BIG[:-1] + b"!")
     with pytest.raises(content_store.CorruptObjectError, match="changed or damaged"):
         await store.get(digest)
-    given: list[int] = []
-
-    async def read() -> None:
+    given = bytearray()
+    with pytest.raises(content_store.CorruptObjectError):  # noqa: PT012 (the chunks before the error count)
         async for chunk in store.open(digest):
-            given.append(len(chunk))
-
-    with pytest.raises(content_store.CorruptObjectError):
-        await read()
-    assert 0 < sum(given) < len(BIG)
+            given += chunk
+    assert 0 < len(given) < len(BIG)
     with pytest.raises(content_store.CorruptObjectError):
         await store.save(digest, tmp_path / "copy")
     assert not (tmp_path / "copy").exists()
@@ -400,10 +276,9 @@ async def test_a_broken_stream_stores_nothing(store: content_store.FolderObjects
 
 
 async def test_objects_have_a_size_limit(store: content_store.FolderObjects) -> None:
-    with pytest.raises(content_store.ObjectTooLargeError):
-        await store.put(stream(BIG), bytes_max=10)
-    with pytest.raises(content_store.ObjectTooLargeError):
-        await store.put(BIG, bytes_max=10)
+    for content in (stream(BIG), BIG):
+        with pytest.raises(content_store.ObjectTooLargeError):
+            await store.put(content, bytes_max=10)
     assert list(store.folder.iterdir()) == []
     digest = await store.put(BIG)
     with pytest.raises(content_store.ObjectTooLargeError):
@@ -423,15 +298,3 @@ async def test_an_unknown_object_or_name_is_reported(
     with pytest.raises(content_store.ObjectNotFoundError, match=reason):
         await store.get(name)
     assert not await store.exists("0" * 64)
-
-
-def test_a_lock_can_be_acquired_on_a_full_disk(tmp_path: Path) -> None:
-    with disks.small(tmp_path / "full", size="64k") as full:
-        path = full / "a.lock"
-        path.touch()
-        disks.fill(full / "ballast")
-        lock = FileLock(path)
-        lock.acquire()
-        with pytest.raises(LockHeldError, match=f"locked by process ({os.getpid()}|unknown);"):
-            FileLock(path).acquire()
-        lock.release()

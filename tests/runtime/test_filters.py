@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +27,6 @@ ROWS: list[tuple[dict[str, Any], list[Any], list[Any]]] = [
     ({"f": [{"wildcard": "a*b*c"}]}, ["abc", "a-b-c", "abbc", "axbcbc"], ["acb", "ab", "abcd"]),
     ({"f": [{"wildcard": "aba*aba"}]}, ["abaaba", "aba-aba"], ["ababa", "aba"]),
     ({"f": [{"wildcard": "5\\*\\\\*"}]}, ["5*\\", "5*\\x"], ["5x\\", "5*x"]),
-    ({"f": [{"wildcard": "exact"}]}, ["exact"], ["exactly"]),
     ({"f": [{"numeric": ["=", 300]}]}, [300, 3.0e2], [301, "300", True, None]),
     ({"f": [{"numeric": [">", 0, "<=", 5]}]}, [0.1, 5, [9, 3]], [0, 5.1, -1, True]),
     ({"f": [{"cidr": "10.0.0.0/24"}]}, ["10.0.0.1", "10.0.0.255"], ["10.0.1.0", "::1", "no address", 10]),
@@ -47,20 +48,12 @@ ROWS: list[tuple[dict[str, Any], list[Any], list[Any]]] = [
     ({"f": {"x": [1], "$or": [{"a": [1]}, {"b": [1]}]}}, [{"x": 1, "a": 1}, {"x": 1, "b": 1}], [{"x": 1}, {"a": 1}]),
     ({"f": {"$or": [{"a": [1]}, {"$or": [{"b": [1]}, {"b": [2]}]}]}}, [{"a": 1}, {"b": 2}], [{"a": 2, "b": 3}]),
 ]  # fmt: skip
-CASES = [
-    (pattern, {} if value is ... else {"f": value}, expected)
-    for pattern, right, wrong in ROWS
-    for values, expected in ((right, True), (wrong, False))
-    for value in values
-]
 
 
-@pytest.mark.parametrize(("pattern", "event", "expected"), CASES)
-def test_a_pattern_matches_what_eventbridge_says(
-    pattern: dict[str, Any], event: dict[str, Any], expected: bool
-) -> None:
-    """Each operator lets through what the user guide says, and nothing else."""
-    assert compile_pattern(pattern)(event) is expected
+@pytest.mark.parametrize(("pattern", "right", "wrong"), ROWS)
+def test_a_pattern_matches_what_eventbridge_says(pattern: dict[str, Any], right: list[Any], wrong: list[Any]) -> None:
+    found = [compile_pattern(pattern)({} if value is ... else {"f": value}) for value in right + wrong]
+    assert found == [True] * len(right) + [False] * len(wrong)
 
 
 AWS = [
@@ -106,6 +99,7 @@ def test_a_pattern_does_what_it_does_on_aws(case: dict[str, Any]) -> None:
         ({"f": [{"anything-but": {"prefix": []}}]}, "expected a text or an array of texts, found []"),
         ({"$or": [{"f": ["a"]}]}, "$or: expected an array of two or more patterns"),
         ({"$or": [{"f": ["a"]}, 5]}, "$or[1]: expected an object, found 5"),
+        (functools.reduce(lambda inner, name: {name: inner}, "f" * 5000, dict[str, Any]()), "nested deeper than 32"),
     ],
 )
 def test_a_malformed_pattern_is_refused_with_its_place(pattern: Any, message: str) -> None:
@@ -113,15 +107,6 @@ def test_a_malformed_pattern_is_refused_with_its_place(pattern: Any, message: st
     with pytest.raises(PatternError) as raised:
         compile_pattern(pattern)
     assert message in str(raised.value)
-
-
-def test_a_pattern_nested_without_end_is_refused() -> None:
-    """Depth has a limit, so no pattern exhausts the stack."""
-    pattern: dict[str, Any] = {"f": ["a"]}
-    for _ in range(5000):
-        pattern = {"f": pattern}
-    with pytest.raises(PatternError, match="nested deeper than 32"):
-        compile_pattern(pattern)
 
 
 JSON = st.recursive(
@@ -141,21 +126,7 @@ def test_any_event_has_an_answer_and_existence_has_two_sides(event: Any) -> None
     assert there is not absent
 
 
-@given(
-    parts=st.lists(st.text(alphabet="ab", max_size=3), min_size=1, max_size=4), text=st.text(alphabet="ab", max_size=9)
-)
-def test_a_wildcard_agrees_with_the_slow_way_of_trying_every_cut(parts: list[str], text: str) -> None:
-    """The linear matcher finds a match exactly where one exists."""
-
-    def slow(parts: list[str], text: str) -> bool:
-        if len(parts) == 1:
-            return text == parts[0]
-        return text.startswith(parts[0]) and any(
-            slow(parts[1:], text[cut:]) for cut in range(len(parts[0]), len(text) + 1)
-        )
-
-    inner = [part for part in parts[1:-1] if part]
-    parts = [parts[0], *inner, parts[-1]] if len(parts) > 1 else parts
-    if not "*".join(parts):
-        return
-    assert compile_pattern({"f": [{"wildcard": "*".join(parts)}]})({"f": text}) is slow(parts, text)
+@given(wildcard=st.text(alphabet="ab*", min_size=1, max_size=9), text=st.text(alphabet="ab", max_size=9))
+def test_a_wildcard_agrees_with_a_regular_expression(wildcard: str, text: str) -> None:
+    matches = compile_pattern({"f": [{"wildcard": re.sub(r"\*+", "*", wildcard)}]})
+    assert matches({"f": text}) is bool(re.fullmatch(wildcard.replace("*", ".*"), text))

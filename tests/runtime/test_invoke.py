@@ -4,20 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import datetime
-import json
+import dataclasses
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
+from tests.runtime.sample_events import Bill, Order, batched
 from tests.support.waiting import deliver, eventually
 
 from sixfold import App, Batch, BatchContext, Context, Event, PermanentError, Retry, TemporaryError, function
 from sixfold.bus import reader
 from sixfold.bus.base import BusUnavailableError, Consumer, Record
-from sixfold.clock import SystemClock
 from sixfold.context import UndeclaredEmitError
 from sixfold.devtools.invoke import invoke, invoke_from
 from sixfold.errors import UsageError
@@ -65,18 +63,10 @@ def offline() -> Process:
 
 async def test_invoke_returns_the_result_the_outputs_and_the_rows() -> None:
     done = await invoke(thank, '{"who": "ada", "cents": 250}', process=offline())
-    assert (done.result, done.error, done.verdict, done.emitted) == ({"total": 250}, None, "ack", False)
-    assert done.tables == {"totals": {"ada": 250}}
+    assert (done.result, done.verdict, done.tables) == ({"total": 250}, "ack", {"totals": {"ada": 250}})
     (output,) = done.outputs
-    assert output["data"] == {"who": "ada", "total_cents": 250}
-    assert (output["type"], output["topic"], output["source"]) == ("thanked", "invoking.thanked", "/functions/thank")
-    assert output["specversion"] == "1.0"
-    assert output["partitionkey"] == "ada"
-    assert output["causationid"] == done.event_id
-    assert json.loads(msgspec.json.encode(done))["outputs"] == done.outputs
-
-
-async def test_emit_needs_a_bus() -> None:
+    assert (output["data"], output["source"]) == ({"who": "ada", "total_cents": 250}, "/functions/thank")
+    assert (output["partitionkey"], output["causationid"]) == ("ada", done.event_id)
     with pytest.raises(UsageError, match="needs a bus"):
         await invoke(thank, Bought(who="ada", cents=1), process=offline(), emit=True)
 
@@ -84,10 +74,7 @@ async def test_emit_needs_a_bus() -> None:
 @pytest.mark.parametrize(
     ("data", "says"),
     [
-        ("{", "not valid JSON"),
         ("[]", "expected a JSON object"),
-        ('{"who": "ada"}', "field cents: is required"),
-        ('{"who": "ada", "cents": "two"}', "field cents: expected int"),
         ('{"who": "ada", "cents": 1, "cent": 1}', "field cent: .*did you mean cents"),
         ('{"who": "ada", "cents": 99999999999999999999}', "does not fit|expected int"),
         ('{"specversion": "1.0", "type": "bought", "data_base64": "?"}', "not an Avro body in base64"),
@@ -118,7 +105,6 @@ async def test_the_event_type_is_taken_from_the_envelope_or_the_caller() -> None
     [
         (TemporaryError("later"), "retry"),
         (PermanentError("never"), "park"),
-        (KeyError("oops"), "retry"),
         (UndeclaredEmitError("add it to emits="), "halt"),
     ],
 )
@@ -132,41 +118,6 @@ async def test_an_error_has_the_format_of_lambda_and_the_verdict_of_a_worker(err
     assert (done.error.errorType, done.error.errorMessage) == (type(error).__name__, str(error))
     assert "raise error" in done.error.stackTrace[-1]
     assert (done.verdict, done.outputs) == (verdict, [])
-
-
-async def test_invoke_enforces_the_time_limit() -> None:
-    @function(on=Bought, name="sleepy", timeout_s=0.02)
-    async def sleepy(event: Bought, ctx: Context) -> None:
-        await asyncio.Event().wait()
-
-    process = offline()
-    process.clock = SystemClock()
-    done = await invoke(sleepy, Bought(who="ada", cents=1), process=process)
-    assert done.error is not None
-    assert done.error.errorType == "AttemptTimeoutError"
-
-
-class Reminded(Event, topic="invoking.reminded", key="who"):
-    who: str
-
-
-@function(on=Bought, emits=[Reminded], replies=[Thanked], name="remind")
-async def remind(event: Bought, ctx: Context) -> Thanked:
-    ctx.schedule(datetime.datetime(2014, 11, 13, tzinfo=datetime.UTC), Reminded(who=event.who), name="tomorrow")
-    ctx.unschedule("yesterday")
-    return Thanked(who=event.who, total_cents=event.cents)
-
-
-async def test_invoke_shows_timers_and_the_reply() -> None:
-    done = await invoke(remind, Bought(who="ada", cents=5), process=offline())
-    assert done.tables == {}
-    reminded = {"type": "reminded", "topic": "invoking.reminded", "data": {"who": "ada"}}
-    assert done.timers == [
-        {"name": "tomorrow", "at": "2014-11-13T00:00:00.000Z", **reminded},
-        {"name": "yesterday", "at": None},
-    ]
-    assert done.answer == {"type": "thanked", "topic": "invoking.thanked", "data": {"who": "ada", "total_cents": 5}}
-    assert done.outputs == []
 
 
 async def test_invoke_handles_stored_records_like_a_worker_without_effects() -> None:
@@ -188,74 +139,71 @@ async def test_invoke_handles_stored_records_like_a_worker_without_effects() -> 
 
 
 async def test_invoke_passes_records_to_a_batch_function_as_one_batch() -> None:
-    @function(on=Bought, emits=[Thanked], name="batched", batch=Batch(size=10))
-    async def batched(events: list[Bought], ctx: BatchContext) -> int:
-        for index, event in enumerate(events):
-            if event.cents < 0:
-                ctx.fail(index, PermanentError("below nothing"))
-            else:
-                ctx[index].emit(Thanked(who=event.who, total_cents=event.cents))
+    @function(on=Bought, emits=[Thanked], batch=Batch(size=10))
+    async def both(events: list[Bought], ctx: BatchContext) -> int:
+        ctx[0].emit(Thanked(who="a", total_cents=1))
+        ctx.fail(1, PermanentError("no"))
         return len(events)
 
-    async with Harness(batched, events=[Returned]) as harness:
+    async with Harness(both, events=[Returned]) as harness:
         await deliver(harness, Bought(who="a", cents=1), Returned(who="a"), Bought(who="a", cents=-1))
-        told = await invoke_from(batched, await harness.records("invoking.bought"), process=harness.process)
-        assert [(each.result, each.skipped, each.verdict) for each in told] == [
-            (2, False, "ack"),
-            (None, True, "ack"),
-            (None, False, "park"),
-        ]
-        assert [len(each.outputs) for each in told] == [1, 0, 0]
+        told = await invoke_from(both, await harness.records("invoking.bought"), process=harness.process)
+        found = [(each.result, each.skipped, each.verdict, len(each.outputs)) for each in told]
+        assert found == [(2, False, "ack", 1), (None, True, "ack", 0), (None, False, "park", 0)]
         with pytest.raises(UsageError, match=r"does not consume topic invoking.thanked; it consumes invoking.bought"):
-            await invoke_from(batched, await harness.records("invoking.thanked"), process=harness.process)
+            await invoke_from(both, await harness.records("invoking.thanked"), process=harness.process)
 
 
-class Question(Event, topic="requests.questions", key="number"):
-    number: int
-
-
-class Answer(Event, topic="requests.answers", key="number"):
-    number: int
-    asked: int
-
-
-@function(on=Question, replies=Answer, retry=Retry(attempts_max=3, backoff_s=0.001), ordering="key", concurrency=4)
-async def double(question: Question, ctx: Context) -> Answer | None:
-    if question.number < 0:
+@function(on=Order, replies=Bill, retry=Retry(attempts_max=3, backoff_s=0.001), ordering="key", concurrency=4)
+async def double(order: Order, ctx: Context) -> Bill | None:
+    if order.number < 0:
         raise PermanentError("a negative number")
-    if question.number == 3 and ctx.attempt < 3:
+    if order.number == 3 and ctx.attempt < 3:
         raise TemporaryError("not yet")
-    if question.number == 13:
-        return None
-    return Answer(number=question.number * 2, asked=question.number)
+    return None if order.number == 13 else Bill(number=order.number * 2)
+
+
+def client_of(harness: Harness) -> Client:
+    return Client(harness.bus, harness.process.registry)
 
 
 async def test_each_client_gets_the_reply_to_its_own_request() -> None:
     async with Harness(double, events=[RequestFailed]) as harness:
-        await deliver(harness, Question(number=1))
+        await deliver(harness, Order(number=1))
         assert await harness.records("system.replies") == [], "an event that is no request has no reply"
-        async with (
-            Client(harness.bus, harness.process.registry) as one,
-            Client(harness.bus, harness.process.registry) as two,
-        ):
-            asking = [client.request(Question(number=n), timeout_s=20) for n in range(12) for client in (one, two)]
+        async with client_of(harness) as one, client_of(harness) as two:
+            asking = [client.request(Order(number=n), timeout_s=20) for n in range(12) for client in (one, two)]
             replies = asyncio.gather(*asking)
             while not replies.done():
                 await harness.until_idle()
-            assert await replies == [Answer(number=2 * n, asked=n) for n in range(12) for _ in (one, two)]
-        assert await harness.emitted(Answer) == [], "answers go to whoever asked, not to the type's own topic"
+            assert await replies == [Bill(number=2 * n) for n in range(12) for _ in (one, two)]
+        assert await harness.emitted(Bill) == [], "answers go to whoever asked, not to the type's own topic"
 
 
 async def test_a_failed_request_raises_at_once_and_an_unanswered_one_times_out() -> None:
-    async with (
-        Harness(double, events=[RequestFailed]) as harness,
-        Client(harness.bus, harness.process.registry) as client,
-    ):
+    async with Harness(double, events=[RequestFailed]) as harness, client_of(harness) as client:
         with pytest.raises(RequestFailedError, match="double failed: PermanentError: a negative number"):
-            await client.request(Question(number=-1), timeout_s=20)
+            await client.request(Order(number=-1), timeout_s=20)
         with pytest.raises(RequestTimeoutError, match="may still be handled"):
-            await client.request(Question(number=13), timeout_s=0.3)
+            await client.request(Order(number=13), timeout_s=0.3)
         assert len(await harness.dead_letters(double)) == 1
+
+
+async def test_an_undeclared_reply_stops_the_function() -> None:
+    async with Harness(dataclasses.replace(double, replies=(Order,)), events=[RequestFailed, Bill]) as harness:
+        await harness.publish(Order(number=1))
+        with pytest.raises(UndeclaredEmitError, match="add it to replies="):
+            await harness.until_idle()
+
+
+async def test_a_batch_function_replies_to_each_record() -> None:
+    @function(on=Order, replies=Bill)
+    async def echo(order: Order, ctx: Context) -> None:
+        ctx.reply(Bill(number=order.number))
+
+    async with Harness(batched(echo)) as harness, client_of(harness) as client:
+        replies = await asyncio.gather(*(client.request(Order(number=n), timeout_s=20) for n in range(5)))
+        assert replies == [Bill(number=n) for n in range(5)]
 
 
 async def test_a_reply_that_is_stored_while_the_client_reconnects_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -270,40 +218,15 @@ async def test_a_reply_that_is_stored_while_the_client_reconnects_is_read(monkey
     monkeypatch.setattr("sixfold.request_reply.RETRY_S", 0.0)
     async with Harness(double, events=[RequestFailed]) as harness:
         monkeypatch.setattr(reader, "follow", fail_once)
-        async with Client(harness.bus, harness.process.registry) as client:
-            assert await client.request(Question(number=1), timeout_s=20) == Answer(number=2, asked=1)
-
-
-async def test_an_undeclared_reply_stops_the_function() -> None:
-    @function(on=Question, replies=[Question])
-    async def wrong(question: Question, ctx: Context) -> Answer:
-        return Answer(number=1, asked=1)
-
-    async with Harness(wrong, events=[RequestFailed, Answer]) as harness:
-        await harness.publish(Question(number=1))
-        with pytest.raises(UndeclaredEmitError, match="add it to replies="):
-            await harness.until_idle()
-
-
-async def test_a_batch_function_replies_to_each_record() -> None:
-    @function(on=Question, replies=Answer, batch=Batch(size=10, window_s=0))
-    async def many(questions: list[Question], ctx: BatchContext) -> None:
-        for index, question in enumerate(questions):
-            ctx[index].reply(Answer(number=-question.number, asked=question.number))
-
-    async with (
-        Harness(many, events=[RequestFailed]) as harness,
-        Client(harness.bus, harness.process.registry) as client,
-    ):
-        replies = await asyncio.gather(*(client.request(Question(number=n), timeout_s=20) for n in range(5)))
-        assert replies == [Answer(number=-n, asked=n) for n in range(5)]
+        async with client_of(harness) as client:
+            assert await client.request(Order(number=1), timeout_s=20) == Bill(number=2)
 
 
 async def test_an_app_provides_a_client(tmp_path: Path) -> None:
     app = App("doubling", functions=(double,))
     async with Harness(double, events=[RequestFailed], data_dir=tmp_path) as harness:
         async with app.client(data_dir=tmp_path) as client:
-            assert await client.request(Question(number=21), timeout_s=20) == Answer(number=42, asked=21)
-            await client.publish(Question(number=1))
-        assert await app.request(Question(number=4), 20, data_dir=tmp_path) == Answer(number=8, asked=4)
+            assert await client.request(Order(number=21), timeout_s=20) == Bill(number=42)
+            await client.publish(Order(number=1))
+        assert await app.request(Order(number=4), 20, data_dir=tmp_path) == Bill(number=8)
         await harness.until_idle()

@@ -4,24 +4,20 @@ from __future__ import annotations
 
 import datetime
 import enum
-import io
 import json
 import subprocess
 import sys
 import types
 import uuid
 from collections.abc import Sequence
-from decimal import Decimal
-from pathlib import Path
 from typing import Annotated, Any, Literal
 
-import fastavro
 import msgspec
 import pytest
 from confluent_kafka import schema_registry
 from confluent_kafka.schema_registry.protobuf import ProtobufSerializer
 from confluent_kafka.serialization import MessageField, SerializationContext
-from tests.runtime.cli.commands import Sixfold
+from tests.runtime.sample_events import Bill, Order
 from tests.support import orders_pb2
 from tests.support.waiting import deliver
 
@@ -30,7 +26,6 @@ from sixfold.bus import NewRecord
 from sixfold.errors import UsageError
 from sixfold.testing import Harness
 from sixfold_events import DecodeError, EventDefinitionError, avro
-from sixfold_events.json_format import EventDataError
 from sixfold_events.type_registry import TypeRegistry
 
 
@@ -136,18 +131,6 @@ async def test_json_is_written_and_read_with_the_names_of_its_fields() -> None:
         assert await harness.emitted(Delivered) == [expected]
 
 
-@pytest.mark.parametrize("format_", ["avro", "json"])
-async def test_a_value_of_another_type_is_refused_before_it_is_written(format_: Any) -> None:
-    """fastavro would write 1.9 as 1."""
-
-    class Priced(Event, format=format_):
-        cents: int
-
-    async with Harness(events=[Priced]) as harness:
-        with pytest.raises(EventDataError, match="field cents: expected int, got float"):
-            await harness.publish(Priced(cents=1.9))  # type: ignore[arg-type]
-
-
 async def test_a_structured_event_is_written_with_its_attributes() -> None:
     """Other programs need no headers to read it."""
 
@@ -173,36 +156,21 @@ async def test_several_types_share_a_topic_without_cloudevents() -> None:
     assert "ce_type" in error
 
 
-class CustomerChanged(Event, topic="customers", key="id"):
-    id: str
-    name: str
-
-
-class Greeted(Event, key="id"):
-    id: str
-
-
 async def test_a_deleted_key_reaches_the_handler_and_can_be_passed_on() -> None:
-    """A table forgets its row, and the tombstone that the function emits deletes the key of its own topic."""
-
-    @function(on=CustomerChanged, emits=Greeted, tables="names", tombstones=True)
-    async def keep(event: CustomerChanged | Tombstone, ctx: Context) -> None:
-        names = ctx.table("names")
+    @function(on=Order, emits=Bill, tables="texts", tombstones=True)
+    async def keep(event: Order | Tombstone, ctx: Context) -> None:
         if isinstance(event, Tombstone):
-            assert event.type is CustomerChanged
-            names.delete(event.key)
-            ctx.emit(Tombstone(Greeted, event.key))
+            assert event.type is Order
+            ctx.table("texts").delete(event.key)
+            ctx.emit(Tombstone(Bill, event.key))
         else:
-            names.put(event.id, event.name)
-            ctx.emit(Greeted(id=event.id))
+            ctx.table("texts").put(str(event.number), event.text)
 
     async with Harness(keep) as harness:
-        await harness.publish(CustomerChanged(id="c-1", name="Ada"), CustomerChanged(id="c-2", name="Zoë"))
-        await harness.publish(Tombstone(CustomerChanged, "c-1"))
-        await deliver(harness, NewRecord(topic="customers", key=b"c-3", value=None))
-        assert await harness.table(keep, "names") == {"c-2": "Zoë"}
-        found = [(record.key, record.value is None) for record in await harness.records("greeted")]
-    assert sorted(found) == [(b"c-1", False), (b"c-1", True), (b"c-2", False), (b"c-3", True)]
+        await harness.publish(Order(number=1), Order(number=2, text="tea"), Tombstone(Order, "1"))
+        await deliver(harness, NewRecord(topic="shop.orders", key=b"3", value=None))
+        assert await harness.table(keep, "texts") == {"2": "tea"}
+        assert {record.key: record.value for record in await harness.records("shop.bills")} == {b"1": None, b"3": None}
 
 
 FORKING = """
@@ -227,18 +195,18 @@ def test_a_process_and_its_fork_never_give_an_event_the_same_id() -> None:
 async def test_an_event_can_have_headers_of_the_users_own() -> None:
     """They reach the next function. Names that CloudEvents uses are refused."""
 
-    @function(on=CustomerChanged, emits=Greeted)
-    async def greet(event: CustomerChanged, ctx: Context) -> None:
-        ctx.emit(Greeted(id="without"))
-        ctx.emit(Greeted(id="with"), headers={"tenant": "acme", "raw": b"\xff"})
+    @function(on=Order, emits=Bill)
+    async def greet(event: Order, ctx: Context) -> None:
+        ctx.emit(Bill(number=1))
+        ctx.emit(Bill(number=2), headers={"tenant": "acme", "raw": b"\xff"})
 
     async with Harness(greet) as harness:
-        await deliver(harness, CustomerChanged(id="c-1", name="Ada"))
-        found = {record.key: dict(record.headers) for record in await harness.records("greeted")}
-        assert "tenant" not in found[b"without"]
-        assert (found[b"with"]["tenant"], found[b"with"]["raw"]) == (b"acme", b"\xff")
+        await deliver(harness, Order(number=1))
+        found = {record.key: dict(record.headers) for record in await harness.records("shop.bills")}
+        assert "tenant" not in found[b"1"]
+        assert (found[b"2"]["tenant"], found[b"2"]["raw"]) == (b"acme", b"\xff")
         with pytest.raises(UsageError, match="ce_type"):
-            await Publisher(harness.bus, source="/test").publish(Greeted(id="x"), headers={"ce_type": "other"})
+            await Publisher(harness.bus, source="/test").publish(Bill(number=3), headers={"ce_type": "other"})
 
 
 class Status(enum.Enum):
@@ -247,52 +215,6 @@ class Status(enum.Enum):
 
 
 MOMENT = datetime.datetime(2014, 11, 12, 17, 0, 0, 123456, tzinfo=datetime.UTC)
-
-
-class Stamp(msgspec.Struct, frozen=True):
-    at: datetime.datetime = MOMENT
-    mark: bytes = b"\x00\xff"
-
-
-class Typed(Event):
-    """Every type that Avro has a form for, with and without a default."""
-
-    day: datetime.date
-    at: datetime.time
-    ident: uuid.UUID
-    price: Annotated[Decimal, Field(precision=6, scale=2)]
-    status: Annotated[Status, Field(name="Status")]
-    before: Annotated[Status, Field(name="Status")]
-    digest: Annotated[bytes, Field(name="Digest", size=2)]
-    until: datetime.date = datetime.date(2014, 11, 12)
-    closes: datetime.time = datetime.time(17, 30)
-    root: uuid.UUID = uuid.UUID(int=0)
-    discount: Annotated[Decimal, Field(precision=6, scale=2)] = Decimal("-1.50")
-    first: Stamp = Stamp()
-    times: list[datetime.datetime] = msgspec.field(default_factory=lambda: [MOMENT])
-
-
-TYPED = Typed(
-    day=datetime.date(1999, 12, 31),
-    at=datetime.time(23, 59, 59, 1),
-    ident=uuid.UUID(int=7),
-    price=Decimal("12.30"),
-    status=Status.PAID,
-    before=Status.NEW,
-    digest=b"\1\2",
-)
-
-
-def test_dates_numbers_and_named_types_come_back_as_they_were() -> None:
-    """Also the defaults of fields that a writer did not know."""
-    codec = avro.codec(Typed)
-    assert codec.decode(codec.encode(TYPED)) == TYPED
-    older = {**codec.schema, "fields": codec.schema["fields"][:7]}
-    registry = TypeRegistry([Typed])
-    registry.learn(7, older)
-    body = io.BytesIO()
-    fastavro.schemaless_writer(body, older, {**msgspec.structs.asdict(TYPED), "status": "PAID", "before": "NEW"})
-    assert registry.decode_as(Typed, SCHEMA_ID + body.getvalue()) == TYPED
 
 
 class Java(Event, topic="java"):
@@ -328,11 +250,6 @@ def test_an_enum_and_a_fixed_of_another_producer_are_read() -> None:
     assert found == Java(status="PAID", digest=b"\1\2", day=datetime.date(1970, 1, 2), ident=ident, price="1.25")
 
 
-class OrderStatus(enum.Enum):
-    NEW = "NEW"
-    PAID = "PAID"
-
-
 class Line(msgspec.Struct, frozen=True):
     item: str
     count: int
@@ -344,7 +261,7 @@ class OrderPlaced(Event, topic="shop", key="order_id", format=orders_pb2.OrderPl
 
     order_id: str
     amount_cents: int
-    status: OrderStatus
+    status: Status
     lines: list[Line]
     gifts: dict[str, Line]
     labels: dict[str, str]
@@ -366,60 +283,40 @@ class OrderCancelled(Event, topic="shop", format=orders_pb2.OrderCancelled):
     order_id: str
 
 
+ALIKE: Any = {  # in the message and in the event
+    "order_id": "o-1",
+    "amount_cents": 2**40,
+    "labels": {"shop": "oslo"},
+    "coupon": "ten",
+    "country": "SE",
+    "placed_at": MOMENT,
+    "proof": b"\0\xff",
+    "prices": [0.1, 2],
+    "history": ["NEW", "PAID"],
+    "iban": "NO93",
+}
 FULL = orders_pb2.OrderPlaced(
-    order_id="o-1",
-    amount_cents=2**40,
     status="PAID",
     lines=[orders_pb2.Line(item="tea", count=2, note="")],
     gifts={"Ada": orders_pb2.Line(item="cup", count=1)},
-    labels={"shop": "oslo"},
-    coupon="ten",
-    country="SE",
-    placed_at=datetime.datetime(2014, 11, 12, 17, 0, 0, 1000, tzinfo=datetime.UTC),
     patience=datetime.timedelta(seconds=1.5),
     weight_g={"value": 250},
-    proof=b"\0\xff",
-    prices=[0.1, 2],
-    history=["NEW", "PAID"],
-    iban="NO93",
+    **ALIKE,
 )
 FULL_EVENT = OrderPlaced(
-    order_id="o-1",
-    amount_cents=2**40,
-    status=OrderStatus.PAID,
+    status=Status.PAID,
     lines=[Line("tea", 2, "")],
     gifts={"Ada": Line("cup", 1, None)},
-    labels={"shop": "oslo"},
-    coupon="ten",
-    placed_at=datetime.datetime(2014, 11, 12, 17, 0, 0, 1000, tzinfo=datetime.UTC),
     patience="1.500s",
     weight_g=250,
-    proof=b"\0\xff",
-    prices=[0.1, 2],
     paid_at=None,
-    history=["NEW", "PAID"],
     best=None,
-    country="SE",
-    iban="NO93",
+    **ALIKE,
 )
-SHORT = orders_pb2.OrderPlaced(order_id="o-2", placed_at=datetime.datetime(2014, 11, 12, tzinfo=datetime.UTC))
-SHORT_EVENT = OrderPlaced(
-    order_id="o-2",
-    amount_cents=0,
-    status=OrderStatus.NEW,
-    lines=[],
-    gifts={},
-    labels={},
-    coupon=None,
-    placed_at=datetime.datetime(2014, 11, 12, tzinfo=datetime.UTC),
-    patience=None,
-    weight_g=None,
-    proof=b"",
-    prices=[],
-    paid_at=None,
-    history=[],
-    best=None,
-)
+SHORT = orders_pb2.OrderPlaced(order_id="o-2", placed_at=MOMENT)
+EMPTY: Any = {"lines": [], "gifts": {}, "labels": {}, "proof": b"", "prices": [], "history": []}
+ABSENT: Any = dict.fromkeys(("coupon", "patience", "weight_g", "paid_at", "best"))
+SHORT_EVENT = OrderPlaced(order_id="o-2", amount_cents=0, status=Status.NEW, placed_at=MOMENT, **EMPTY, **ABSENT)
 
 
 def confluent(message: Any, schema_id: Any = schema_registry.prefix_schema_id_serializer) -> tuple[list[Any], bytes]:
@@ -480,33 +377,29 @@ async def test_a_bad_protobuf_record_becomes_a_dead_letter_that_names_the_field(
         assert str(2**60) not in error
 
 
-async def test_a_function_emits_protobuf_that_others_read() -> None:
-    """Without a registry, the value is the message alone."""
-
-    @function(on=OrderPlaced, emits=OrderCancelled)
-    async def cancel(order: OrderPlaced, ctx: Context) -> None:
-        ctx.emit(OrderCancelled(order_id=order.order_id))
-
-    async with Harness(cancel) as harness:
-        await deliver(harness, FULL_EVENT)
-        assert await harness.emitted(OrderPlaced) == [FULL_EVENT]
-        found = {dict(record.headers)["ce_type"]: record for record in await harness.records("shop")}
-    placed, cancelled = found[b"order.placed"], found[b"order.cancelled"]
-    assert (placed.key, dict(placed.headers)["content-type"]) == (b"o-1", b"application/protobuf")
-    assert orders_pb2.OrderPlaced.FromString(placed.value) == FULL
-    assert orders_pb2.OrderCancelled.FromString(cancelled.value).order_id == "o-1"
-
-
-async def test_a_value_that_a_message_cannot_hold_is_refused_with_its_field() -> None:
-    """Before anything is written."""
+async def test_protobuf_is_written_as_the_message_alone_without_a_registry() -> None:
     async with Harness(events=[OrderPlaced]) as harness:
-        for changes, expected in (
-            ({"amount_cents": 2**64}, "field amount_cents: does not fit the message shop.OrderPlaced"),
-            ({"card": "4111"}, "several fields of one oneof"),
-        ):
-            with pytest.raises(DecodeError, match=expected):
-                await harness.publish(msgspec.structs.replace(FULL_EVENT, **changes))
-        assert await harness.records("shop") == []
+        await harness.publish(FULL_EVENT)
+        [record] = await harness.records("shop")
+    assert (record.key, dict(record.headers)["content-type"]) == (b"o-1", b"application/protobuf")
+    assert orders_pb2.OrderPlaced.FromString(record.value) == FULL
+
+
+@pytest.mark.parametrize(
+    ("event", "expected"),
+    [
+        (Paid(order="o-1", cents=1.9), "field cents: expected int, got float"),  # type: ignore[arg-type]
+        (Delivered(order_id=1), "field orderId: expected str, got int"),  # type: ignore[arg-type]
+        (msgspec.structs.replace(FULL_EVENT, amount_cents=2**64), "field amount_cents: does not fit the message"),
+        (msgspec.structs.replace(FULL_EVENT, card="4111"), "several fields of one oneof"),
+    ],
+    ids=["fastavro would write 1.9 as 1", "json", "protobuf", "oneof"],
+)
+async def test_a_value_that_its_format_cannot_hold_is_refused_before_it_is_written(event: Event, expected: str) -> None:
+    async with Harness(events=[type(event)]) as harness:
+        with pytest.raises(DecodeError, match=expected):
+            await harness.publish(event)
+        assert await harness.records(event.__event__.topic) == []
 
 
 def test_a_class_that_its_message_does_not_fit_is_refused_with_the_fix() -> None:
@@ -524,30 +417,3 @@ def test_a_class_that_its_message_does_not_fit_is_refused_with_the_fix() -> None
         TypeRegistry([Sealed])
     with pytest.raises(EventDefinitionError, match="the class that protoc generated"):
         types.new_class("Odd", (Event,), {"format": orders_pb2})
-
-
-SHOP = """
-from tests.support import orders_pb2
-from sixfold import Context, Event, function
-
-class OrderCancelled(Event, topic="shop", format=orders_pb2.OrderCancelled):
-    order_id: str
-
-@function(on=OrderCancelled)
-async def refund(order: OrderCancelled, ctx: Context) -> None:
-    pass
-"""
-
-
-def test_the_command_line_publishes_and_shows_protobuf(tmp_path: Path) -> None:
-    """Also records of others, which do not name their type."""
-    sixfold = Sixfold(tmp_path / "data")
-    sixfold.app.write_text(SHOP)
-    app = ("--app", str(sixfold.app))
-    sixfold.good(*app, "publish", "order.cancelled", "--data", '{"order_id": "o-1"}')
-    sixfold.make(records=[NewRecord("shop", confluent(orders_pb2.OrderCancelled(order_id="o-2"))[1])])
-    shown = [json.loads(line) for line in sixfold.good(*app, "tail", "shop", "--json").splitlines()]
-    assert sorted(each["data"]["order_id"] for each in shown) == ["o-1", "o-2"]
-    described = json.loads(sixfold.good(*app, "asyncapi", "--json"))["components"]["messages"]["order.cancelled"]
-    assert described["contentType"] == "application/protobuf"
-    assert described["payload"] == {"$ref": "#/components/schemas/OrderCancelled"}

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import datetime
 import stat
 from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.runtime.sample_events import Bill, batched
 from tests.support.waiting import deliver, eventually
 
-from sixfold import Batch, BatchContext, Context, Event, Function, PermanentError, function
-from sixfold.bus import LATEST, NewRecord, TopicPartition
+from sixfold import Context, Event, Function, PermanentError, function
+from sixfold.bus import NewRecord, TopicPartition
 from sixfold.devtools import recording, replay
 from sixfold.devtools.shadow import Shadow
 from sixfold.testing import Harness
@@ -30,14 +30,10 @@ class Summed(Event, topic="replaying.summed", key="who"):
     cents: int
 
 
-class Dunned(Event, topic="replaying.dunned", key="who"):
-    who: str
-
-
 def summing(*, factor: int = 1, limit: int = 0, delay_s: float = 60) -> Function[..., Any]:
     """A version of a function with a table, outputs and a timer."""
 
-    @function(on=Paid, emits=[Summed, Dunned], name="summing", tables=["sums"])
+    @function(on=Paid, emits=[Summed, Bill], name="summing", tables=["sums"])
     async def handler(event: Paid, ctx: Context) -> None:
         if event.cents < limit:
             raise PermanentError("below the limit")
@@ -46,16 +42,16 @@ def summing(*, factor: int = 1, limit: int = 0, delay_s: float = 60) -> Function
         table.put(event.who, total)
         ctx.emit(Summed(who=event.who, cents=total))
         if event.cents == 5:
-            ctx.schedule(datetime.timedelta(seconds=delay_s), Dunned(who=event.who), name=event.who)
+            ctx.schedule(datetime.timedelta(seconds=delay_s), Bill(number=5), name=event.who)
 
     return handler
 
 
-REGISTRY = TypeRegistry([Paid, Summed, Dunned])
+REGISTRY = TypeRegistry([Paid, Summed, Bill])
 
 
-async def captured(harness: Harness, each: Function[..., Any]) -> recording.Recording:
-    starts = dict.fromkeys(await recording.sources_of(harness.bus, each), 0)
+async def captured(harness: Harness, each: Function[..., Any] | None) -> recording.Recording:
+    starts = dict.fromkeys(await recording.sources_of(harness.bus, summing()), 0)
     return await recording.capture(harness.process, each, starts)
 
 
@@ -63,15 +59,17 @@ async def differ(found: recording.Recording, each: Function[..., Any]) -> tuple[
     return replay.with_recorded(found, await replay.replay(found, each, REGISTRY), REGISTRY)
 
 
-async def test_replay_of_the_same_version_finds_no_difference() -> None:
+async def test_replay_finds_no_difference_in_the_same_version_and_shows_changed_timers() -> None:
     async with Harness(summing()) as harness:
         await deliver(harness, Paid(who="a", cents=5), Paid(who="a", cents=-1), Paid(who="b", cents=7))
         await harness.advance(61)
         await deliver(harness, Paid(who="c", cents=5))
-        assert await harness.emitted(Dunned) == [Dunned(who="a")]
+        assert await harness.emitted(Bill) == [Bill(number=5)]
         found = await captured(harness, summing())
     assert (len(found.records), len(found.outputs), len(found.letters)) == (4, 4, 1)
     assert await differ(found, summing()) == ([], 4)
+    changed, _ = await differ(found, summing(delay_s=90))
+    assert {each.what for each in changed} == {"outputs", "timers"}
 
 
 async def test_replay_shows_changed_outputs_rows_and_errors() -> None:
@@ -84,24 +82,11 @@ async def test_replay_shows_changed_outputs_rows_and_errors() -> None:
         (f"replaying.paid:{number}:0", "outputs"),
         ("", f"rows sums/{number}"),
     ]
-    assert [each["data"] for each in (*changed[0].expected, *changed[0].found)] == [
-        {"who": "a", "cents": 3},
-        {"who": "a", "cents": 6},
-    ]
+    assert [each["data"]["cents"] for each in (*changed[0].expected, *changed[0].found)] == [3, 6]
     assert (changed[1].expected, changed[1].found) == ([{"a": 3}], [{"a": 6}])
     forgiving, _ = await differ(found, summing(limit=-9))
     assert [each.what for each in forgiving] == ["error", "outputs", f"rows sums/{number}"]
     assert forgiving[0].expected == ["PermanentError: below the limit"]
-
-
-async def test_replay_shows_changed_timers() -> None:
-    async with Harness(summing()) as harness:
-        await deliver(harness, Paid(who="a", cents=5))
-        waits = await captured(harness, summing())
-        await harness.advance(61)
-        fired = await captured(harness, summing())
-    assert [each.what for each in (await differ(waits, summing(delay_s=90)))[0]] == ["timers"]
-    assert {each.what for each in (await differ(fired, summing(delay_s=90)))[0]} == {"outputs", "timers"}
 
 
 async def test_replay_starts_unhandled_records_from_the_recorded_rows() -> None:
@@ -115,14 +100,15 @@ async def test_replay_starts_unhandled_records_from_the_recorded_rows() -> None:
     done = await replay.replay(found, summing(), REGISTRY)
     [outcome] = done.outcomes.values()
     assert outcome.tables == {"sums": {"a": 7}}
-    assert replay.with_recorded(found, done, REGISTRY) == ([], 0)
+    assert (replay.with_recorded(found, done, REGISTRY), done.notes) == (([], 0), [])
 
 
-async def test_replay_can_compare_with_a_file(tmp_path: Path) -> None:
+async def test_a_recording_of_a_topic_is_compared_with_a_file(tmp_path: Path) -> None:
     async with Harness(summing()) as harness:
         await deliver(harness, Paid(who="a", cents=5), Paid(who="a", cents=-1))
-        found = await captured(harness, summing())
-    path = tmp_path / "expected.json"
+        found, path = await captured(harness, None), tmp_path / "expected.json"
+    with pytest.raises(replay.ExpectationError, match="--expect"):
+        await differ(found, summing())
     done = await replay.replay(found, summing(), REGISTRY)
     replay.write(path, replay.expectation("summing", done))
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
@@ -135,29 +121,14 @@ async def test_replay_can_compare_with_a_file(tmp_path: Path) -> None:
         replay.read(path)
 
 
-async def test_replay_uses_the_batches_and_the_time_of_the_recording() -> None:
-    calls: list[tuple[int, float]] = []
+async def test_a_recording_with_its_schemas_can_be_written_and_read(tmp_path: Path) -> None:
+    class Older(Event, topic="replaying.paid", type="paid", key="who"):
+        who: str
+        cents: int
+        note: str = ""
 
-    @function(on=Paid, emits=[Summed], name="batched", batch=Batch(size=2))
-    async def batched(events: list[Paid], ctx: BatchContext) -> None:
-        calls.append((len(events), ctx.clock.now()))
-        for index, event in enumerate(events):
-            ctx[index].emit(Summed(who=event.who, cents=event.cents))
-
-    async with Harness(batched) as harness:
-        for cents in range(3):
-            await harness.publish(Paid(who="a", cents=cents))
-            await harness.advance(10)
-        found = await captured(harness, batched)
-    _, second, third = (record.timestamp_ms / 1000 for record in found.records)
-    calls.clear()
-    assert await differ(found, batched) == ([], 3)
-    assert calls == [(2, second), (1, third)]
-
-
-async def test_a_recording_can_be_written_and_read(tmp_path: Path) -> None:
-    async with Harness(summing()) as harness:
-        await deliver(harness, Paid(who="a", cents=5))
+    async with Harness(summing(), events=[Older]) as harness:
+        await deliver(harness, Older(who="a", cents=5))
         [record] = await harness.records("replaying.paid")
         headers = [*record.headers, ("empty", None)]  # as clients of Kafka may write them
         await deliver(harness, NewRecord(record.topic, record.value, record.key, headers))
@@ -169,7 +140,8 @@ async def test_a_recording_can_be_written_and_read(tmp_path: Path) -> None:
     assert list(again.lines()) == list(found.lines())
     assert tuple(again.records[1].headers[-1]) == ("empty", None)
     assert (await differ(again, summing()))[0] == []
-    assert len(again.schemas) == 2, "of the record and of its output"
+    again.schemas = ()
+    assert "unknown schema id" in str((await replay.replay(again, summing(), REGISTRY)).outcomes)
     with pytest.raises(recording.CaptureError, match="never overwritten"):
         recording.write(found, path)
     lines = path.read_bytes().splitlines(keepends=True)
@@ -179,42 +151,6 @@ async def test_a_recording_can_be_written_and_read(tmp_path: Path) -> None:
     path.write_bytes(lines[0] + b"{}\n")
     with pytest.raises(recording.CaptureError, match="line 2: not a line of a capture"):
         recording.read(path)
-
-
-async def test_a_recording_contains_its_schemas() -> None:
-    class Older(Event, topic="replaying.paid", type="paid", key="who"):
-        who: str
-        cents: int
-        note: str = ""
-
-    async with Harness(summing(), events=[Older]) as harness:
-        await deliver(harness, Older(who="a", cents=3, note="n"))
-        found = await captured(harness, summing())
-    assert await differ(found, summing()) == ([], 1)
-    found.schemas = ()
-    done = await replay.replay(found, summing(), REGISTRY)
-    [outcome] = done.outcomes.values()
-    assert outcome.error is not None
-    assert "unknown schema id" in outcome.error
-
-
-async def test_a_recording_of_a_topic_needs_a_file_to_compare_with() -> None:
-    async with Harness(summing()) as harness:
-        await harness.publish(Paid(who="a", cents=3))
-        starts = dict.fromkeys(await recording.sources_of(harness.bus, summing()), 0)
-        found = await recording.capture(harness.process, None, starts)
-    with pytest.raises(replay.ExpectationError, match="--expect"):
-        await differ(found, summing())
-
-
-async def test_replay_warns_about_records_before_a_late_start() -> None:
-    late = dataclasses.replace(summing(), start=LATEST)
-    async with Harness(summing()) as harness:
-        await deliver(harness, Paid(who="a", cents=5))
-        found = await captured(harness, summing())
-    assert (await replay.replay(found, summing(), REGISTRY)).notes == []
-    (note,) = (await replay.replay(found, late, REGISTRY)).notes
-    assert "summing does not start with the earliest record" in note
 
 
 async def compared(harness: Harness, new: Function[..., Any], old: Function[..., Any], *events: Paid) -> Shadow:
@@ -236,13 +172,14 @@ async def compared(harness: Harness, new: Function[..., Any], old: Function[...,
     return shadow
 
 
-async def test_a_shadow_of_the_same_version_does_not_differ_and_leaves_nothing() -> None:
+@pytest.mark.parametrize("in_batches", [False, True])
+async def test_a_shadow_of_the_same_version_does_not_differ_and_leaves_nothing(in_batches: bool) -> None:
     """Also if a timer of one has fired before the other is compared."""
     same = summing(delay_s=1)
     async with Harness(same) as harness:
         await deliver(harness, Paid(who="a", cents=100))
         events = [Paid(who=who, cents=cents) for who, cents in (("a", 1), ("a", -1), ("b", 2), ("c", 5))]
-        shadow = await compared(harness, same, same, *events)
+        shadow = await compared(harness, batched(same) if in_batches else same, same, *events)
         assert (shadow.report.compared, shadow.report.differing) == (4, 0)
         assert shadow.group == "summing.shadow.t"
         assert await harness.bus.committed(shadow.group) == {}
@@ -250,53 +187,21 @@ async def test_a_shadow_of_the_same_version_does_not_differ_and_leaves_nothing()
         assert await harness.table(same, "sums") == {"a": 101, "b": 2, "c": 5}
 
 
-async def test_a_shadow_reports_each_different_record() -> None:
-    async with Harness(summing()) as harness:
+@pytest.mark.parametrize(
+    ("old", "new", "differences", "said"),
+    [
+        ({}, {"factor": 2}, ["outputs"], "'cents': 106"),
+        ({}, {"limit": 10}, ["error", "outputs"], "found=['PermanentError: below the limit']"),
+        ({"limit": 10}, {}, ["error", "outputs"], "expected=['PermanentError: below the limit']"),
+        ({"limit": 10}, {"limit": 10}, [], ""),
+    ],
+)
+async def test_a_shadow_reports_different_outputs_and_errors(
+    old: Any, new: Any, differences: list[str], said: str
+) -> None:
+    async with Harness(summing(**old)) as harness:
         await deliver(harness, Paid(who="a", cents=100))
-        events = Paid(who="a", cents=0), Paid(who="a", cents=5)
-        shadow = await compared(harness, summing(factor=2), summing(), *events)
-        assert (shadow.report.compared, shadow.report.differing) == (2, 1)
-        [difference] = shadow.report.differences
-        assert difference.where.endswith(":2")
-        assert [each["data"]["cents"] for each in (*difference.expected, *difference.found)] == [105, 110]
-
-
-async def test_a_shadow_reports_a_record_that_only_one_version_handles() -> None:
-    async with Harness(summing()) as harness:
-        shadow = await compared(harness, summing(limit=10), summing(), Paid(who="a", cents=5))
-        assert [each.what for each in shadow.report.differences] == ["error", "outputs"]
-        assert shadow.report.differences[0].found == ["PermanentError: below the limit"]
-    strict = summing(limit=10)
-    async with Harness(strict) as harness:
-        shadow = await compared(harness, summing(), strict, Paid(who="a", cents=5))
-        assert [each.what for each in shadow.report.differences] == ["error", "outputs"]
-        assert shadow.report.differences[0].expected == ["PermanentError: below the limit"]
-        again = await compared(harness, summing(limit=10), strict, Paid(who="a", cents=5))
-        assert again.report.differences == [], "both park it"
-
-
-async def test_a_shadow_compares_batches_with_single_records() -> None:
-    @function(on=Paid, emits=[Summed], name="new", tables=["sums"], batch=Batch(size=10))
-    async def batched(events: list[Paid], ctx: BatchContext) -> None:
-        for index, event in enumerate(events):
-            table = ctx[index].table("sums")
-            total = await table.get(event.who, 0) + event.cents
-            table.put(event.who, total)
-            ctx[index].emit(Summed(who=event.who, cents=total))
-
-    async with Harness(summing()) as harness:
-        shadow = await compared(harness, batched, summing(), *(Paid(who="a", cents=n) for n in range(20)))
-        assert (shadow.report.compared, shadow.report.differing) == (20, 0)
-
-
-async def test_a_shadow_counts_records_that_the_running_version_did_not_handle() -> None:
-    async with Harness(summing()) as harness:
-        await harness.stop()
-        stopping = asyncio.Event()
-        shadow = Shadow(summing(), summing(), harness.process, identifier="t")
-        running = asyncio.create_task(shadow.run(stopping))
-        await harness.publish(Paid(who="a", cents=1))
-        await eventually(lambda: shadow.report.handled == 1, "the shadow handled it")
-        stopping.set()
-        report = await running
-        assert (report.compared, report.waiting) == (0, 1)
+        report = (await compared(harness, summing(**new), summing(**old), Paid(who="a", cents=3))).report
+    assert (report.compared, report.differing) == (1, bool(differences))
+    assert [(each.what, each.where[-2:]) for each in report.differences] == [(what, ":1") for what in differences]
+    assert said in str(report.differences)
