@@ -1,6 +1,5 @@
 """Lambda handlers that report their input or fail."""
 
-import asyncio
 import base64
 import os
 import signal
@@ -46,19 +45,6 @@ def once(event: dict[str, Any], context: Any) -> str:
     if len(told()) == 1:
         raise RuntimeError("once")
     return "OK"
-
-
-async def together(event: dict[str, Any], context: Any) -> dict[str, Any]:
-    """Wait until another process is called too, and report the record 5 as failed once."""
-    failed = []
-    for record, value in zip(records_of(event), values_of(event), strict=True):
-        if value == "5" and not any(each["value"] == "5" for each in told()):
-            place = {"partition": f"{record['topic']}-{record['partition']}", "offset": record["offset"]}
-            failed.append({"itemIdentifier": place})
-        tell({"value": value, "pid": os.getpid()})
-    while len({each["pid"] for each in told()}) < 2:  # noqa: ASYNC110 (the other process tells by a file)
-        await asyncio.sleep(0.01)
-    return {"batchItemFailures": failed}
 
 
 def values(event: dict[str, Any], context: Any) -> None:

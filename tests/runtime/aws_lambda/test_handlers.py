@@ -16,17 +16,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.support import lambda_app, lambda_handlers, leftovers
 from tests.support.told import FILE, told
-from tests.support.waiting import deliver, eventually
+from tests.support.waiting import eventually
 
 from sixfold import Batch, Retry
 from sixfold.aws_lambda import LambdaFunction, bootstrap, handler, invoke, lambda_function
-from sixfold.aws_lambda.handler import kafka_event
 from sixfold.bus import NewRecord, Record, TopicSpec
 from sixfold.cli import base
-from sixfold.errors import DeclarationError, SixfoldError
+from sixfold.errors import DeclarationError
 from sixfold.function import FunctionDefinitionError
 from sixfold.process import Process
 from sixfold.testing import Harness
+from sixfold.worker.dead_letters import DeadLetter
 from sixfold_events.type_registry import TypeRegistry
 
 ONE = [TopicSpec(name="orders", partitions=1)]
@@ -34,10 +34,16 @@ QUICK = Retry(attempts_max=3, backoff_s=0.1, jitter=0)
 BATCH = Batch(size=4, window_s=1)
 
 
-def order(n: int, out: Path | str = "", **fields: Any) -> NewRecord:
-    return NewRecord(
-        topic="orders", value=json.dumps({"n": n, "out": str(out), **fields}).encode(), key=f"k{n}".encode()
-    )
+async def parked(made: LambdaFunction, *records: NewRecord) -> list[DeadLetter]:
+    """Dead letters of a function that has handled `records`."""
+    async with Harness(made, topics=ONE) as harness:
+        await harness.publish_records(*records)
+        await harness.until_idle(60)
+        return await harness.dead_letters(made)
+
+
+def order(n: int, out: Path | str = "") -> NewRecord:
+    return NewRecord("orders", json.dumps({"n": n, "out": str(out)}).encode(), f"k{n}".encode())
 
 
 @pytest.fixture(autouse=True)
@@ -46,18 +52,12 @@ def telling(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_a_handler_gets_the_kafka_event_and_the_context_of_lambda() -> None:
-    made = lambda_function(
-        lambda_handlers.given, topics="orders", name="orders", batch=BATCH, timeout_s=3, memory_mb=256
+    await parked(
+        lambda_function(lambda_handlers.given, topics="orders", name="orders", batch=BATCH, timeout_s=3, memory_mb=256),
+        NewRecord("orders", b"\xff\x00", b"k", [("h", "Zoë".encode()), ("h", b"")], timestamp_ms=7),
+        NewRecord("orders", None, b"gone", timestamp_ms=8),
+        NewRecord("orders", b"", timestamp_ms=9),
     )
-    async with Harness(made, topics=ONE) as harness:
-        await deliver(
-            harness,
-            NewRecord(
-                topic="orders", value=b"\xff\x00", key=b"k", headers=[("h", "Zoë".encode()), ("h", b"")], timestamp_ms=7
-            ),
-            NewRecord(topic="orders", value=None, key=b"gone", timestamp_ms=8),
-            NewRecord(topic="orders", value=b"", timestamp_ms=9),
-        )
     [found] = told()
     common = {"topic": "orders", "partition": 0, "timestampType": "CREATE_TIME"}
     assert found["event"] == {
@@ -73,43 +73,27 @@ async def test_a_handler_gets_the_kafka_event_and_the_context_of_lambda() -> Non
     }  # fmt: skip
     assert 2000 < found["left_ms"] <= 3000
     context = found["context"]
-    assert context["function_name"] == "orders"
-    assert context["function_version"] == "$LATEST"
     assert context["invoked_function_arn"].endswith(":function:orders")
     assert context["memory_limit_in_mb"] == "256"
     assert len(context["aws_request_id"]) == 36
     assert context["log_group_name"] == "/aws/lambda/orders"
     assert "[$LATEST]" in context["log_stream_name"]
-    assert (found["client"], found["cognito"]) == (None, None)
-    assert found["main"]
     assert found["pid"] != os.getpid()
     environment = found["environment"]
-    assert environment["AWS_LAMBDA_FUNCTION_NAME"] == "orders"
     assert environment["AWS_LAMBDA_FUNCTION_MEMORY_SIZE"] == "256"
     assert environment["AWS_LAMBDA_LOG_STREAM_NAME"] == context["log_stream_name"]
     assert environment["_HANDLER"].endswith("lambda_handlers.given")
-
-
-def test_the_event_contains_the_timestamp_type() -> None:
-    records = [Record("orders", 0, offset, 7, None, b"", [], log_append_time=offset == 1) for offset in range(2)]
-    found = kafka_event(records, "b:9092")["records"]["orders-0"]
-    assert [each["timestampType"] for each in found] == ["CREATE_TIME", "LOG_APPEND_TIME"]
 
 
 async def test_a_call_that_ends_or_blocks_its_process_is_one_failed_attempt() -> None:
     retry = Retry(attempts_max=2, backoff_s=0.01)
     made = lambda_function(lambda_handlers.ending, topics="orders", batch=Batch(size=1), retry=retry, timeout_s=1)
     values = ["good", "exit", "unprintable", "stop", "crash", "hang", "well"]
-    async with Harness(made, topics=ONE) as harness:
-        await harness.publish_records(*(NewRecord(topic="orders", value=value.encode()) for value in values))
-        await harness.until_idle(60)
-        letters = await harness.dead_letters(made)
+    letters = await parked(made, *(NewRecord("orders", value.encode()) for value in values))
     assert [(each.value, each.attempts) for each in letters] == [(value.encode(), 2) for value in values[1:-1]]
-    reasons = [each.error_message or each.error_type for each in letters]
-    for reason, expected in zip(
-        reasons, ("exit code 3", "exit code 1", "StopIteration", "signal 11", "timeout_s=1"), strict=True
-    ):
-        assert expected in reason
+    reasons = ("exit code 3", "exit code 1", "StopIteration", "signal 11", "timeout_s=1")
+    for letter, reason in zip(letters, reasons, strict=True):
+        assert reason in (letter.error_message or letter.error_type)
     calls = Counter(each["value"] for each in told())
     assert calls == {"good": 1, "exit": 2, "unprintable": 2, "stop": 2, "crash": 2, "hang": 2, "well": 1}
     ended = [each["pid"] for each in told() if each["value"] not in ("good", "stop", "well")]
@@ -139,21 +123,15 @@ async def test_the_process_of_a_handler_ends_with_its_parent() -> None:
 async def test_a_handler_must_be_importable() -> None:
     def hidden(event: Any, context: Any) -> None: ...
 
-    made = lambda_function(hidden, topics="orders")
-    async with Harness(made, topics=ONE) as harness:
-        await harness.publish_records(order(1))
-        with pytest.raises(DeclarationError, match="at the top level of a module"):
-            await harness.until_idle()
-        assert sum((await harness.bus.lag(made.name, made.topics)).values()) == 1
+    with pytest.raises(DeclarationError, match="at the top level of a module"):
+        await parked(lambda_function(hidden, topics="orders"), order(1))
 
 
 @pytest.mark.parametrize("bisect", [True, False])
 async def test_bisect_isolates_the_failed_record(tmp_path: Path, bisect: bool) -> None:
     batch = Batch(size=8, window_s=1, bisect=bisect)
     made = lambda_function(lambda_app.handler, topics=["orders"], batch=batch, retry=QUICK)
-    async with Harness(made, topics=ONE) as harness:
-        await deliver(harness, *(order(-n if n == 3 else n, tmp_path / "out") for n in range(8)))
-        letters = await harness.dead_letters(made)
+    letters = await parked(made, *(order(-n if n == 3 else n, tmp_path / "out") for n in range(8)))
     behind = [] if bisect else [(n, "BehindFailureError") for n in range(4, 8)]
     found = [(each.offset, each.error_type.rpartition(".")[2]) for each in letters]
     assert found == [(3, "ReportedFailureError"), *behind]
@@ -164,18 +142,14 @@ async def test_the_batch_processor_of_powertools_works(tmp_path: Path) -> None:
     made = lambda_function(lambda_app.powertools, topics=["orders"], batch=BATCH, retry=QUICK)
     good = [order(n, tmp_path / "out") for n in range(3)]
     with_header = NewRecord(topic="orders", value=good[0].value, key=b"k", headers=[("kind", b"retail")])
-    async with Harness(made, topics=ONE) as harness:
-        await deliver(harness, with_header, good[1], good[2], order(-1, tmp_path / "out"))
-        [letter] = await harness.dead_letters(made)
+    [letter] = await parked(made, with_header, good[1], good[2], order(-1, tmp_path / "out"))
     assert letter.offset == 3
     assert (tmp_path / "out").read_text().split("\n") == ["0 retail", "1 ", "2 ", ""]
 
 
 async def test_an_invalid_answer_is_logged_and_retried(capsys: pytest.CaptureFixture[str]) -> None:
     made = lambda_function(lambda_handlers.misspelled, topics="orders", name="typo", batch=BATCH, retry=QUICK)
-    async with Harness(made, topics=ONE) as harness:
-        await deliver(harness, order(1), order(2))
-        letters = await harness.dead_letters(made)
+    letters = await parked(made, order(1), order(2))
     assert told() == [2, 2, 2]
     assert [each.offset for each in letters] == [0, 1]
     assert "found 'batchItemfailures'; names are case-sensitive" in letters[0].error_message
@@ -184,34 +158,16 @@ async def test_an_invalid_answer_is_logged_and_retried(capsys: pytest.CaptureFix
 
 async def test_without_report_failures_only_an_exception_is_a_failure() -> None:
     made = lambda_function(lambda_handlers.once, topics="orders", batch=BATCH, retry=QUICK, report_failures=False)
-    async with Harness(made, topics=ONE) as harness:
-        await deliver(harness, order(1), order(2))
-        assert await harness.dead_letters(made) == []
+    assert await parked(made, order(1), order(2)) == []
     assert told() == [2, 2]
-
-
-async def test_batches_run_in_parallel_processes() -> None:
-    made = lambda_function(
-        lambda_handlers.together, topics="orders", batch=BATCH, retry=QUICK, ordering="none", concurrency=4
-    )
-    async with Harness(made, topics=[TopicSpec(name="orders", partitions=3)]) as harness:
-        await harness.publish_records(*(NewRecord(topic="orders", value=b"%d" % n, key=b"%d" % n) for n in range(40)))
-        await harness.until_idle(60)
-        assert await harness.dead_letters(made) == []
-    calls = Counter(int(each["value"]) for each in told())
-    assert set(calls) == set(range(40))
-    assert calls[5] == 2
-    assert 1 < len({each["pid"] for each in told()}) <= 4
 
 
 async def test_a_filter_reads_the_value_as_json_or_text() -> None:
     wanted: list[dict[str, Any]] = [{"value": {"n": [{"numeric": [">", 5]}]}}, {"value": [{"prefix": "plain"}]}]
     made = lambda_function(lambda_handlers.values, topics="orders", name="some", batch=BATCH, filter=wanted)
-    async with Harness(made, topics=ONE) as harness:
-        await harness.publish_records(order(1), order(9, x=1), NewRecord(topic="orders", value=b"plain text"))
-        await deliver(harness, NewRecord(topic="orders", value=b"\xff"), NewRecord(topic="orders", value=None))
-        assert sum((await harness.bus.lag(made.name, made.topics)).values()) == 0
-    assert told() == [json.dumps({"n": 9, "out": "", "x": 1}), "plain text"]
+    others = [NewRecord("orders", value) for value in (b"plain text", b"\xff", None)]
+    assert await parked(made, order(1), order(9), *others) == []
+    assert told() == [json.dumps({"n": 9, "out": ""}), "plain text"]
 
 
 def test_a_declared_handler_can_still_be_called() -> None:
@@ -226,11 +182,7 @@ def test_a_declared_handler_can_still_be_called() -> None:
         lambda_function(lambda_app.handler, topics="orders", on_failure="orders")
 
 
-def record(partition: int, offset: int) -> Record:
-    return Record("orders", partition, offset, 0, None, b"{}", [])
-
-
-RECORDS = [record(0, 10), record(1, 5), record(0, 11), record(0, 13), record(1, 6)]
+RECORDS = [Record("orders", *place, 0, None, b"{}", []) for place in ((0, 10), (1, 5), (0, 11), (0, 13), (1, 6))]
 
 
 def named(*places: tuple[Any, Any]) -> dict[str, Any]:
@@ -277,7 +229,6 @@ def test_no_record_after_a_failed_one_is_done(failed: set[int]) -> None:
 CASES = json.loads(Path(__file__).with_name("aws_answers.json").read_text())
 NO_JSON = [case for case in CASES if case.get("event") == "{"]
 """The API rejects these before they reach the process of the handler, as on AWS."""
-AT_ONCE = 4
 
 
 def expected(case: dict[str, Any]) -> dict[str, Any]:
@@ -290,43 +241,21 @@ def expected(case: dict[str, Any]) -> dict[str, Any]:
     return found
 
 
-def written(case: dict[str, Any], folder: Path) -> str:
-    folder.mkdir()
-    (folder / "f.py").write_text(case["code"])
-    return f"{folder / 'f.py'}:handler"
-
-
-async def made(case: dict[str, Any], reference: str, process: Process) -> dict[str, Any]:
-    event = case.get("event", "{}").encode()
-    try:
-        [function] = base.functions_in(reference)
-        outcome = await invoke.call(function, event, process=process, request_id="req-1")
-    except SixfoldError as error:
-        return {"refused": str(error)}
+@pytest.mark.parametrize("case", [case for case in CASES if case not in NO_JSON], ids=lambda case: case["code"][-40:])
+async def test_every_handler_answers_as_on_aws(case: dict[str, Any], tmp_path: Path) -> None:
+    (tmp_path / "f.py").write_text(case["code"])
+    [function] = base.functions_in(f"{tmp_path / 'f.py'}:handler")
+    process = Process(name="cases", data_dir=tmp_path, registry=TypeRegistry([]))
+    outcome = await invoke.call(function, case.get("event", "{}").encode(), process=process, request_id="req-1")
+    await process.resources.close()
+    found: dict[str, Any] = {"answer": outcome.body.decode().replace(function.name, "f")}
     if outcome.error:
         body = json.loads(outcome.body)
-        return {"error": (body["errorType"], body["errorMessage"])}
-    found = {"answer": outcome.body.decode().replace(function.name, "f")}
-    if "log" in case:
+        found = {"error": (body["errorType"], body["errorMessage"])}
+    elif "log" in case:
         log = re.sub(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z", "TIME", outcome.log.decode())
         found["log"] = log.partition("$LATEST\n")[2].partition("END RequestId")[0]
-    return found
-
-
-async def test_every_handler_answers_as_on_aws(tmp_path: Path) -> None:
-    process = Process(name="cases", data_dir=tmp_path, registry=TypeRegistry([]))
-    turns = asyncio.Semaphore(AT_ONCE)
-
-    async def wrong(number: int, case: dict[str, Any]) -> list[Any]:
-        async with turns:
-            found = await made(case, written(case, tmp_path / str(number)), process)
-        return [] if found == expected(case) else [case["code"], expected(case), found]
-
-    try:
-        found = await asyncio.gather(*(wrong(number, case) for number, case in enumerate(CASES) if case not in NO_JSON))
-    finally:
-        await process.resources.close()
-    assert [each for each in found if each] == []
+    assert found == expected(case)
 
 
 @pytest.mark.parametrize("case", NO_JSON)

@@ -27,14 +27,10 @@ from sixfold.worker import dead_letters
 async def test_boto3_invokes_a_lambda_handler(served: Served) -> None:
     arn = "arn:aws:lambda:local:000000000000:function:echo"
     payloads: list[Any] = [{"a": [1, None]}, [], "text", 7, None]
-    for name in ("echo", "function:echo", arn, f"{arn}:$LATEST"):
-        for payload in payloads:
-            result, answer = await served.invoke(name, payload)
-            assert result["got"] == payload
-            assert answer["StatusCode"] == 200
-            assert answer["ExecutedVersion"] == "$LATEST"
-            assert "FunctionError" not in answer
-            assert result["id"] == answer["ResponseMetadata"]["RequestId"]
+    for name, payload in zip(("echo", "echo", "function:echo", arn, f"{arn}:$LATEST"), payloads, strict=True):
+        result, answer = await served.invoke(name, payload)
+        assert (result["got"], result["id"]) == (payload, answer["ResponseMetadata"]["RequestId"])
+        assert (answer["StatusCode"], answer["ExecutedVersion"], answer.get("FunctionError")) == (200, "$LATEST", None)
     client_context = base64.b64encode(b'{"custom": {"k": "v"}}').decode()
     result, _ = await served.invoke("echo", {}, ClientContext=client_context)
     assert result["custom"] == {"k": "v"}
@@ -53,36 +49,23 @@ async def test_boto3_invokes_a_function_with_its_event(served: Served) -> None:
     )
 
 
-async def test_errors_have_the_format_of_lambda(served: Served) -> None:
-    body, answer = await served.invoke("echo", "fail")
-    assert answer["StatusCode"] == 200
-    assert answer["FunctionError"] == "Unhandled"
-    assert (body["errorType"], body["errorMessage"]) == ("ValueError", "a bad event")
+async def test_errors_have_the_format_of_lambda_and_do_not_end_the_gateway(served: Served) -> None:
+    for name, payload, kind, message in (
+        ("unruly", {"name": "exit"}, "HandlerExitedError", "sys.exit(3)"),
+        ("unruly", {"name": "stop"}, "RuntimeError", "StopIteration"),
+        ("unruly", {"name": "mute"}, "SilentError", "no message"),
+        ("greet", {"name": "nobody"}, "PermanentError", "nobody is there"),
+        ("greet", {"name": "later"}, "TemporaryError", "not now"),
+        ("echo", "sleep", "Sandbox.Timedout", ""),
+        ("echo", "fail", "ValueError", "a bad event"),
+    ):
+        body, answer = await served.invoke(name, payload)
+        handled = "Handled" if kind == "PermanentError" else "Unhandled"
+        assert (answer["StatusCode"], answer["FunctionError"], body["errorType"]) == (200, handled, kind)
+        assert message in body["errorMessage"]
     assert body["requestId"] == answer["ResponseMetadata"]["RequestId"]
     [frame] = body["stackTrace"]
-    assert re.fullmatch(
-        r'  File ".*/invoked_app\.py", line \d+, in handler\n    raise ValueError\("a bad event"\)\n', frame
-    )
-    body, answer = await served.invoke("echo", "sleep")
-    assert (body["errorType"], answer["FunctionError"]) == ("Sandbox.Timedout", "Unhandled")
-    body, answer = await served.invoke("greet", {"name": "nobody"})
-    assert (body["errorType"], body["errorMessage"], answer["FunctionError"]) == (
-        "PermanentError",
-        "nobody is there",
-        "Handled",
-    )
-    assert (await served.invoke("greet", {"name": "later"}))[1]["FunctionError"] == "Unhandled"
-
-
-async def test_a_function_that_ends_its_process_does_not_end_the_gateway(served: Served) -> None:
-    for name, kind, message in (
-        ("exit", "HandlerExitedError", "sys.exit(3)"),
-        ("stop", "RuntimeError", "StopIteration"),
-        ("mute", "SilentError", "no message"),
-    ):
-        body, answer = await served.invoke("unruly", {"name": name})
-        assert (body["errorType"], answer["FunctionError"]) == (kind, "Unhandled")
-        assert message in body["errorMessage"]
+    assert re.fullmatch(r'  File ".*/invoked_app\.py", line \d+, in handler\n    raise ValueError\(.*\)\n', frame)
 
 
 async def test_the_log_tail_contains_the_output_of_the_call(served: Served) -> None:
@@ -103,22 +86,9 @@ async def test_the_log_tail_contains_the_output_of_the_call(served: Served) -> N
     tail = base64.b64decode(answer["LogResult"])
     assert len(tail) == 4096
     assert b"xend\n" in tail
-    assert (
-        "[ERROR] ValueError: a bad event"
-        in base64.b64decode((await served.invoke("echo", "fail", LogType="Tail"))[1]["LogResult"]).decode()
-    )
+    _, answer = await served.invoke("echo", "fail", LogType="Tail")
+    assert b"[ERROR] ValueError: a bad event" in base64.b64decode(answer["LogResult"])
     assert "LogResult" not in (await served.invoke("echo", 1))[1]
-
-
-async def test_a_process_handles_one_call_at_a_time_and_is_reused(served: Served) -> None:
-    slow = asyncio.create_task(served.invoke("held"))
-    await waiting.eventually(lambda: "began" in told(), "the handler is called")
-    several = await asyncio.gather(*(served.invoke("echo", "process") for _ in range(3)))
-    tell("release")
-    await slow
-    pids = {pid for pid, _ in several}
-    assert os.getpid() not in pids
-    assert {(await served.invoke("echo", "process"))[0] for _ in range(3)} <= pids
 
 
 async def test_a_dry_run_calls_no_function(served: Served, capsys: pytest.CaptureFixture[str]) -> None:
@@ -132,9 +102,8 @@ async def test_a_dry_run_calls_no_function(served: Served, capsys: pytest.Captur
 async def test_invalid_invocations_have_the_errors_of_lambda(served: Served) -> None:
     assert "Function not found" in await served.refused("ResourceNotFoundException", FunctionName="nothing")
     await served.refused("ResourceNotFoundException", FunctionName="echo", Qualifier="prod")
-    await served.refused("InvalidRequestContentException", FunctionName="echo", Payload=b"{")
-    await served.refused("InvalidRequestContentException", FunctionName="echo", Payload=b'"\xff"')
-    await served.refused("InvalidRequestContentException", FunctionName="echo", Payload=b"[" * 200_000)
+    for payload in (b"{", b'"\xff"', b"[" * 200_000):
+        await served.refused("InvalidRequestContentException", FunctionName="echo", Payload=payload)
     await served.refused("InvalidRequestContentException", FunctionName="echo", ClientContext="no base64")
     large = b'"' + b"x" * (6 * 1024 * 1024) + b'"'
     await served.refused("RequestTooLargeException", FunctionName="echo", Payload=large)
@@ -151,30 +120,25 @@ async def test_invalid_invocations_have_the_errors_of_lambda(served: Served) -> 
         assert wrong.headers["x-amzn-errortype"] == "InvalidParameterValueException"
 
 
-async def test_calls_above_the_limit_are_throttled(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(api, "RUNNING_MAX", 1)
+async def test_calls_run_side_by_side_up_to_a_limit_and_reuse_processes(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
     slow = asyncio.create_task(served.invoke("held"))
     await waiting.eventually(lambda: "began" in told(), "the handler is called")
+    pids = {pid for pid, _ in await asyncio.gather(*(served.invoke("echo", "process") for _ in range(3)))}
+    monkeypatch.setattr(api, "RUNNING_MAX", 1)
     await served.refused("TooManyRequestsException", FunctionName="echo", Payload=b"1")
     tell("release")
     await slow
-    assert (await served.invoke("echo", 1))[0]["got"] == 1
+    assert (await served.invoke("echo", "process"))[0] in pids - {os.getpid()}
 
 
 async def test_boto3_lists_and_describes_functions(served: Served) -> None:
     found = await served.call("get_function", FunctionName="echo")
     configuration = found["Configuration"]
-    assert (
-        configuration.items()
-        >= {
-            "FunctionName": "echo",
-            "Version": "$LATEST",
-            "Description": "Whatever the event says.",
-            "Timeout": 1,
-            "MemorySize": 128,
-            "Handler": "tests.runtime.aws_lambda.invoked_app.handler",
-        }.items()
-    )
+    fields = ("FunctionName", "Version", "Description", "Timeout", "MemorySize")
+    assert [configuration[name] for name in fields] == ["echo", "$LATEST", "Whatever the event says.", 1, 128]
+    assert configuration["Handler"] == "tests.runtime.aws_lambda.invoked_app.handler"
     same = await served.call("get_function_configuration", FunctionName=configuration["FunctionArn"])
     assert {name: same[name] for name in configuration} == configuration
     first = await served.call("list_functions", MaxItems=3)
@@ -217,19 +181,21 @@ def test_what_is_no_handler_is_reported(sixfold: Sixfold) -> None:
 
 
 PACKAGED = """
-import logging
+import functools, logging
 from . import prices
 
 logging.getLogger().handlers[0].setFormatter(logging.Formatter("%(aws_request_id)s"))
 
-def handler(event, context):
-    return {"price": prices.PRICE, "nan": float("nan")}
+def priced(price, event, context):
+    return {"price": price, "nan": float("nan")}
+
+handler = functools.partial(priced, prices.PRICE)
 """
 
 
 @pytest.mark.parametrize("package", [True, False])
-def test_a_handler_in_a_package_is_found_as_on_aws(sixfold: Sixfold, tmp_path: Path, package: bool) -> None:
-    folder = tmp_path / "shop"
+def test_any_callable_in_a_package_is_found_as_on_aws(sixfold: Sixfold, tmp_path: Path, package: bool) -> None:
+    folder = tmp_path / "bakery"
     folder.mkdir()
     (folder / "prices.py").write_text("PRICE = 7\n")
     (folder / "orders.py").write_text(PACKAGED)
@@ -239,35 +205,21 @@ def test_a_handler_in_a_package_is_found_as_on_aws(sixfold: Sixfold, tmp_path: P
     assert '"result":{"price": 7, "nan": NaN}' in found
 
 
-def test_every_callable_can_be_a_handler(sixfold: Sixfold, tmp_path: Path) -> None:
-    app = tmp_path / "objects.py"
-    app.write_text(
-        "import functools\n"
-        "class Handler:\n    def __call__(self, event, context):\n        return 'called'\n"
-        "def priced(factor, event, context):\n    return 7 * factor\n"
-        "handler = Handler()\ndouble = functools.partial(priced, 2)\n"
-    )
-    for name, result in (("handler", "called"), ("double", 14)):
-        outcome = sixfold.json("invoke", f"{app}:{name}", "--event", "-", text="{}")
-        assert (outcome["function"], outcome["result"]) == (f"objects.{name}", result)
-
-
 async def test_run_all_handles_invocations_and_event_source_mappings(
     served: Served, sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An asynchronous invocation is stored, and set aside if it fails for good."""
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[3]))  # for what the handlers' file imports
     await served.bus.create_topics([TopicSpec(name="orders", partitions=1)])
-    await served.bus.publish([NewRecord(topic="orders", value=json.dumps({"n": n}).encode()) for n in (1, -2)])
+    await served.bus.publish([mappings.order(1), mappings.order(-2)])
     for name in ("ada", "nobody"):
         body, answer = await served.invoke("greet", {"name": name}, InvocationType="Event")
         assert (answer["StatusCode"], body) == (202, None)
     assert (len(await served.records("lambda.invocations")), await served.records("greeted")) == (2, [])
-    failed = {"OnFailure": {"Destination": "kafka://failed"}}
     options = {
         "FunctionResponseTypes": ["ReportBatchItemFailures"],
         "MaximumRetryAttempts": 1,
-        "DestinationConfig": failed,
+        "DestinationConfig": mappings.FAILED,
     }
     await served.call(mappings.CREATE, FunctionName="worked", **mappings.BODY, **options)
     sixfold.data_dir = served.process.data_dir

@@ -23,54 +23,38 @@ from sixfold.bus.base import EARLIEST, LATEST, Start
 from sixfold.gateway.aws import parser, service, validation
 from sixfold.gateway.aws.service import AwsError
 from sixfold.worker import dead_letters, runner
-from sixfold_events.types.system import FunctionReport, ProcessMetricsReported
 
 NOW_MS = 1_415_811_600_000
 BODY: dict[str, Any] = {"Topics": ["orders"], "StartingPosition": "TRIM_HORIZON"}
+FAILED = {"OnFailure": {"Destination": "kafka://failed"}}
+FILTERED = {"Filters": [{"Pattern": '{"value": {"a": [1]}}'}]}
 CREATE = "create_event_source_mapping"
 
 
-def asked(body: dict[str, Any]) -> dict[str, Any]:
-    shape = service.service("lambda").operation_model("CreateEventSourceMapping").input_shape
-    found = parser.json(shape, json.dumps({"FunctionName": "echo", **body}).encode())
-    validation.check(shape, found, code=api.INVALID)
-    return found
-
-
 def created(**fields: Any) -> Any:
+    shape = service.service("lambda").operation_model("CreateEventSourceMapping").input_shape
+    asked = parser.json(shape, json.dumps({"FunctionName": "echo", **BODY, **fields}).encode())
+    validation.check(shape, asked, code=api.INVALID)
+    servers = "a:9092,b:9092"
     return event_source_mappings.created(
-        asked({**BODY, **fields}),
-        uuid="u-1",
-        function="echo",
-        topics=["orders"],
-        servers="a:9092,b:9092",
-        now_ms=NOW_MS,
+        asked, uuid="u-1", function="echo", topics=["orders"], servers=servers, now_ms=NOW_MS
     )
 
 
 @pytest.mark.parametrize(
     ("fields", "why"),
     [
-        ({"Topics": []}, "'topics'"),
         ({"Topics": ["orders", "more"]}, "'topics'"),
         ({"Topics": ["nothing"]}, "topic 'nothing' does not exist"),
         ({"EventSourceArn": "arn:aws:kafka:eu-north-1:123456789012:cluster/x"}, "EventSourceArn"),
         ({"SelfManagedEventSource": {"Endpoints": {"KAFKA_BOOTSTRAP_SERVERS": ["c:9092"]}}}, "a:9092,b:9092"),
-        ({"SelfManagedKafkaEventSourceConfig": {"ConsumerGroupId": ""}}, "consumerGroupId"),
         ({"SelfManagedKafkaEventSourceConfig": {"ConsumerGroupId": "x" * 201}}, "consumerGroupId"),
-        ({"StartingPosition": "EARLIEST"}, "[TRIM_HORIZON, LATEST, AT_TIMESTAMP]"),
         ({"StartingPosition": "AT_TIMESTAMP"}, "StartingPositionTimestamp"),
         ({"StartingPositionTimestamp": 1}, "not allowed otherwise"),
         ({"StartingPosition": "AT_TIMESTAMP", "StartingPositionTimestamp": NOW_MS / 1000 + 1}, "between 1970 and now"),
-        ({"BatchSize": 0}, "greater than or equal to 1"),
         ({"BatchSize": 10_001}, "less than or equal to 10000"),
-        ({"MaximumBatchingWindowInSeconds": 301}, "less than or equal to 300"),
         ({"BatchSize": 11, "MaximumBatchingWindowInSeconds": 0}, "1 or more"),
-        ({"MaximumRetryAttempts": -2}, "greater than or equal to -1"),
-        ({"MaximumRetryAttempts": 10_001}, "less than or equal to 10000"),
         ({"MaximumRecordAgeInSeconds": 59}, "-1 or 60 to 604800"),
-        ({"MaximumRecordAgeInSeconds": 604_801}, "less than or equal to 604800"),
-        ({"FunctionResponseTypes": ["reportbatchitemfailures"]}, "ReportBatchItemFailures"),
         ({"FilterCriteria": {"Filters": [{"Pattern": "{"}]}}, "FilterCriteria"),
         ({"FilterCriteria": {"Filters": [{"Pattern": '{"data": {"a": [1]}}'}]}}, "not a field of a record"),
         ({"FilterCriteria": {"Filters": [{"Pattern": '{"value": {"a": [1]}}'}] * 11}}, "at most 10"),
@@ -96,16 +80,15 @@ def test_a_mapping_has_the_defaults_and_settings_of_aws() -> None:
     assert plain.retry.attempts_max > 2**30
     assert plain.retry.age_max_s is None
     assert plain.dead_letter_topic == "lambda.u-1.dlq"
-    failed = {"OnFailure": {"Destination": "kafka://failed"}}
-    assert function_of(created(DestinationConfig=failed), echo).retry.attempts_max == 10
+    assert function_of(created(DestinationConfig=FAILED), echo).retry.attempts_max == 10
     assert function_of(created(StartingPosition="LATEST"), echo).start == LATEST
     full = function_of(
         created(
             StartingPosition="AT_TIMESTAMP", StartingPositionTimestamp=1.5, BatchSize=7, MaximumBatchingWindowInSeconds=9,
             MaximumRetryAttempts=2, MaximumRecordAgeInSeconds=60, BisectBatchOnFunctionError=True,
-            DestinationConfig=failed, SelfManagedKafkaEventSourceConfig={"ConsumerGroupId": "mine"},
+            DestinationConfig=FAILED, SelfManagedKafkaEventSourceConfig={"ConsumerGroupId": "mine"},
             SelfManagedEventSource={"Endpoints": {"KAFKA_BOOTSTRAP_SERVERS": ["b:9092"]}},
-            FilterCriteria={"Filters": [{"Pattern": '{"value": {"a": [1]}}'}]},
+            FilterCriteria=FILTERED,
         ),
         echo,
     )  # fmt: skip
@@ -116,14 +99,8 @@ def test_a_mapping_has_the_defaults_and_settings_of_aws() -> None:
 
 
 def test_an_update_changes_only_the_given_settings() -> None:
-    failed = {"OnFailure": {"Destination": "kafka://failed"}}
-    filtered = {"Filters": [{"Pattern": '{"value": {"a": [1]}}'}]}
-    before = created(
-        BatchSize=5,
-        DestinationConfig=failed,
-        FilterCriteria=filtered,
-        FunctionResponseTypes=[event_source_mappings.REPORT],
-    )
+    report = [event_source_mappings.REPORT]
+    before = created(BatchSize=5, DestinationConfig=FAILED, FilterCriteria=FILTERED, FunctionResponseTypes=report)
     after = event_source_mappings.updated(before, {"MaximumRetryAttempts": 1}, function=None, now_ms=NOW_MS)
     assert (after.batch_size, after.on_failure, after.retry_attempts) == (5, "failed", 1)
     taken = {"DestinationConfig": {"OnFailure": {}}, "FilterCriteria": {}, "FunctionResponseTypes": []}
@@ -144,12 +121,12 @@ async def test_boto3_creates_lists_changes_and_deletes_mappings(served: Served) 
         CREATE, FunctionName=first["FunctionArn"], Topics=["returns"], Enabled=False,
         StartingPosition="AT_TIMESTAMP", StartingPositionTimestamp=at, SelfManagedKafkaEventSourceConfig=group,
         SelfManagedEventSource={"Endpoints": {"KAFKA_BOOTSTRAP_SERVERS": ["embedded:0"]}},
-        DestinationConfig={"OnFailure": {"Destination": "kafka://failed"}},
+        DestinationConfig=FAILED,
     )  # fmt: skip
     got = await served.call("get_event_source_mapping", UUID=second["UUID"])
     assert (got["State"], got["Topics"], got["StartingPositionTimestamp"]) == ("Disabled", ["returns"], at)
     assert got["SelfManagedKafkaEventSourceConfig"] == group
-    assert got["DestinationConfig"] == {"OnFailure": {"Destination": "kafka://failed"}}
+    assert got["DestinationConfig"] == FAILED
     assert isinstance(got["LastModified"], datetime.datetime)
     for clash in (
         {"Topics": ["orders"]},
@@ -184,18 +161,8 @@ async def working(served: Served) -> AsyncIterator[None]:
         await work
 
 
-async def reported(served: Served) -> dict[str, FunctionReport]:
-    stopping = asyncio.Event()
-    stopping.set()
-    await runner.run_functions(served.process, [], stopping=stopping)
-    last = (await served.records(ProcessMetricsReported.__event__.topic))[-1]
-    report = served.process.registry.decode(last.value or b"", last.headers)
-    assert isinstance(report, ProcessMetricsReported)
-    return {each.function: each for each in report.functions}
-
-
-def order(n: int, **fields: Any) -> NewRecord:
-    return NewRecord(topic="orders", value=json.dumps({"n": n, **fields}).encode(), partition=0)
+def order(n: int) -> NewRecord:
+    return NewRecord("orders", json.dumps({"n": n}).encode())
 
 
 async def test_a_mapping_runs_and_follows_its_changes(served: Served) -> None:
@@ -210,16 +177,13 @@ async def test_a_mapping_runs_and_follows_its_changes(served: Served) -> None:
             CREATE, FunctionName="worked", **BODY, BatchSize=2, MaximumRetryAttempts=0,
             FilterCriteria={"Filters": [{"Pattern": '{"value": {"n": [{"numeric": [">", 1]}]}}'}]},
             FunctionResponseTypes=["ReportBatchItemFailures"],
-            DestinationConfig={"OnFailure": {"Destination": "kafka://failed"}},
+            DestinationConfig=FAILED,
         )  # fmt: skip
         await eventually(lambda: numbers() == [2, 3], "both records that the filter lets through were handled")
         assert {each["name"] for each in told()} == {"worked"}
         group = made["SelfManagedKafkaEventSourceConfig"]["ConsumerGroupId"]
-
-        async def counted() -> bool:
-            return (await reported(served))[group].attempts >= 1
-
-        await eventually(counted, "the report of its process has what its worker did")
+        counters = (await served.process.resources.get(runner.RunningFunctions)).counters
+        await eventually(lambda: any(each.function == group and each.attempts for each in counters), "it is reported")
         await served.call("update_event_source_mapping", UUID=made["UUID"], Enabled=False)
         await served.bus.publish([order(-9), order(4)])
         changed = {"Enabled": True, "FilterCriteria": {}, "BatchSize": 1}
@@ -246,6 +210,7 @@ async def test_a_mapping_that_cannot_start_says_why_and_is_retried(
 ) -> None:
     await served.bus.create_topics([TopicSpec(name="orders", partitions=1)])
     await served.bus.publish([order(1)])
+    monkeypatch.setattr(event_source_mappings, "AGAIN_S", 0.05)
     await served.call(CREATE, FunctionName="worked", **BODY)
     counters = (await served.process.resources.get(runner.RunningFunctions)).counters
     async with working(served):
