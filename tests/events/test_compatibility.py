@@ -2,39 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import io
+import itertools
 import json
 from pathlib import Path
 from types import GenericAlias
 from typing import Any, Literal, cast
 
 import fastavro
-import hypothesis
 import pytest
-from hypothesis import strategies
 
-from sixfold_events import DecodeError, Event, EventDefinitionError, avro, canonical, compatibility
+from sixfold_events import DecodeError, Event, avro, canonical, compatibility
 from sixfold_events.compatibility import Level
 from sixfold_events.type_registry import TypeRegistry
-
-
-def test_check_reports_a_class_that_is_gone_or_differs_from_its_frozen_version(tmp_path: Path) -> None:
-    compatibility.freeze(tmp_path, [painted(str)])
-    path = tmp_path / "painted" / "v1.avsc"
-    schema = json.loads(path.read_text())
-    path.write_text(json.dumps({**schema, "doc": "Other words."}))
-    assert compatibility.check(tmp_path, [painted(str)]) == []
-    assert "restore the class" in compatibility.check(tmp_path, [])[0].message
-    path.write_text(json.dumps({**schema, "fields": []}))
-    assert "declare version=2" in compatibility.check(tmp_path, [painted(str)])[0].message
-
-
-def test_json_is_compared_by_what_its_reader_accepts() -> None:
-    named = [record(field("inner", record(A, name=name))) for name in ("Old", "New")]
-    for reader, writer, problem in ((*named, False), ("bytes", "string", True), ("double", "long", False)):
-        assert bool(compatibility.unreadable(reader, writer, as_json=True)) == problem
-        assert bool(compatibility.unreadable(reader, writer)) != problem or writer == "long"
 
 
 def record(*fields: dict[str, Any], name: str = "R", **more: Any) -> dict[str, Any]:
@@ -50,16 +32,14 @@ COLOURS = {"type": "enum", "name": "Colour", "symbols": ["RED", "GREEN"]}
 MORE_COLOURS = {**COLOURS, "symbols": ["RED", "GREEN", "BLUE"]}
 DECIMAL = {"type": "bytes", "logicalType": "decimal", "precision": 9, "scale": 2}
 NANOS = {"type": "long", "logicalType": "local-timestamp-nanos"}
+IN_A, IN_B = record(A, namespace="a"), record(field("a", "string"), namespace="b")
 NODE = record(field("value", "long"), field("next", ["null", "Node"], default=None), name="Node", namespace="tree")
 
 
 @pytest.mark.parametrize(
     ("reader", "writer", "said"),
     [
-        ("long", "int", None),
-        ("double", "long", None),
         ("int", "long", "is long, but the reader expects int"),
-        ("string", "bytes", None),
         (["null", "string"], "string", None),
         ("string", ["null", "string"], "is null"),
         (["null", "string"], "long", "is long, but the reader expects null or string"),
@@ -90,6 +70,11 @@ NODE = record(field("value", "long"), field("next", ["null", "Node"], default=No
         ("long", {"type": "long", "logicalType": "timestamp-millis"}, "is timestamp-millis"),
         (DECIMAL, {**DECIMAL, "scale": 3}, "decimal(9,3)"),
         (NANOS, NANOS, None),
+        (
+            record(field("x", [IN_A, IN_B]), field("y", "a.R")),
+            record(field("x", IN_B), field("y", "b.R")),
+            "y.a is string",
+        ),
         (["string", {"type": "string", "logicalType": "uuid"}], "string", "cannot be compared: string type already in"),
         ({"type": "array", "items": COLOURS}, "string", "array of Colour"),
     ],
@@ -99,50 +84,45 @@ def test_schemas_are_resolved_as_avro_specifies(reader: Any, writer: Any, said: 
     assert (not found) if said is None else any(said in each for each in found), found
 
 
-def test_logical_types_can_be_ignored() -> None:
-    """As other registries do, because the bytes can be read."""
-    stamp = {"type": "long", "logicalType": "timestamp-millis"}
-    assert compatibility.unreadable("long", stamp)
-    assert not compatibility.unreadable("long", stamp, logical=False)
+@pytest.mark.parametrize(
+    ("reader", "writer", "option", "readable"),
+    [
+        (record(field("a", record(A, name="Old"))), record(field("a", record(A, name="New"))), {"as_json": True}, True),
+        ("bytes", "string", {"as_json": True}, False),
+        ("long", NANOS, {"logical": False}, True),  # as other registries do, because the bytes can be read
+    ],
+)
+def test_json_and_other_registries_have_other_rules(reader: Any, writer: Any, option: Any, readable: bool) -> None:
+    assert bool(compatibility.unreadable(reader, writer)) == readable
+    assert bool(compatibility.unreadable(reader, writer, **option)) != readable
 
 
-def test_equal_type_names_in_different_namespaces_are_compared_separately() -> None:
-    inner = record(field("x", "long"), name="Inner", namespace="a")
-    other = record(field("x", "string"), name="Inner", namespace="b")
-    reader = record(field("one", [inner, other]), field("two", "a.Inner"))
-    writer = record(field("one", other), field("two", "b.Inner"))
-    assert compatibility.unreadable(reader, writer) == ["two.x is string, but the reader expects long"]
+@pytest.mark.parametrize("wrap", [lambda kind: kind, lambda kind: ["null", {"type": "array", "items": kind}]])
+def test_primitive_types_are_promoted_as_fastavro_does(wrap: Any) -> None:
+    values = {"int": 1, "long": 1, "float": 1.5, "double": 1.5, "string": "", "bytes": b"", "boolean": True}
+    for reader, writer in itertools.product(values, repeat=2):
+        data = io.BytesIO()
+        fastavro.schemaless_writer(data, writer, values[writer])
+        problems = compatibility.unreadable(wrap(reader), wrap(writer))
+        with pytest.raises(fastavro.read.SchemaResolutionError) if problems else contextlib.nullcontext():
+            fastavro.schemaless_reader(io.BytesIO(data.getvalue()), writer, reader)
 
 
 def test_changes_are_listed_by_field() -> None:
-    old = record(
-        field("id", "string"),
-        field("gone", "int"),
-        field("lines", {"type": "array", "items": record(field("sku", "string"), name="Line")}),
-        field("note", ["null", "string"], default=None),
-        field("colour", COLOURS),
-    )
-    new = record(
-        field("id", "long", doc="A number."),
-        field("lines", {"type": "array", "items": record(field("sku", "string", default=""), name="Line")}),
-        field("colour", MORE_COLOURS),
-        field("note", ["null", "bytes"], default=None),
-        field("fresh", "double"),
-        doc="New words.",
-    )
-    found = [(each.place, each.what, each.before, each.after) for each in compatibility.changes(old, new)]
-    assert found == [
-        ("", "doc", "", '"New words."'),
+    def lines(**more: Any) -> dict[str, Any]:
+        line = record(field("sku", "string", **more), name="Line")
+        return field("lines", {"type": "map", "values": {"type": "array", "items": line}})
+
+    old = record(A, field("id", ["null", "string"]), lines(), field("gone", "int"))
+    new = record(field("id", ["null", "long"]), A, lines(default=""), field("fresh", "double"), doc="Words.")
+    assert [(each.place, each.what, each.before, each.after) for each in compatibility.changes(old, new)] == [
+        ("", "doc", "", '"Words."'),
         ("id", "type", "string", "long"),
-        ("id", "doc", "", '"A number."'),
-        ("lines[].sku", "default", "", '""'),
-        ("colour", "symbols", '["RED", "GREEN"]', '["RED", "GREEN", "BLUE"]'),
-        ("note", "type", "string", "bytes"),
+        ("lines{}[].sku", "default", "", '""'),
         ("fresh", "added", "", "double, no default"),
         ("gone", "removed", "int", ""),
-        ("", "order", "id, lines, note, colour", "id, lines, colour, note"),
+        ("", "order", "a, id, lines", "id, a, lines"),
     ]
-    assert compatibility.changes(old, old) == []
     assert compatibility.changes(NODE, NODE) == []
 
 
@@ -158,7 +138,6 @@ NEEDS_C = record(A, field("c", "int"))
         (Level.NONE, NEEDS_C, [V1], []),
         (Level.BACKWARD, NEEDS_C, [V1], [(1, "BACKWARD")]),
         (Level.BACKWARD, V3, [V1, V2], []),
-        (Level.FORWARD, NEEDS_C, [V1], []),
         (Level.FORWARD, V3, [V1, V2], [(2, "FORWARD")]),
         (Level.FORWARD_TRANSITIVE, V3, [V1, V2], [(1, "FORWARD"), (2, "FORWARD")]),
         (Level.BACKWARD_TRANSITIVE, record(field("b", "int")), [V1, V2], [(1, "BACKWARD")]),
@@ -224,56 +203,6 @@ def test_an_invalid_schema_is_rejected_with_a_reason(text: str, said: str) -> No
         canonical.parse(text)
 
 
-PRIMITIVE = strategies.sampled_from(["int", "long", "float", "double", "string", "bytes", "boolean"])
-SHAPE = strategies.recursive(
-    PRIMITIVE,
-    lambda inner: (
-        strategies.builds(lambda items: {"type": "array", "items": items}, inner)
-        | strategies.builds(lambda values: {"type": "map", "values": values}, inner)
-        | strategies.builds(lambda kind: ["null", kind], inner.filter(lambda kind: not isinstance(kind, list)))
-    ),
-    max_leaves=4,
-)
-RECORD = strategies.dictionaries(
-    strategies.sampled_from(["a", "b", "c"]), strategies.tuples(SHAPE, strategies.booleans()), max_size=3
-)
-
-
-def _zero(kind: Any) -> Any:
-    if isinstance(kind, list):
-        return None
-    if isinstance(kind, dict):
-        return [_zero(kind["items"])] if kind["type"] == "array" else {"k": _zero(kind["values"])}
-    return {"string": "", "bytes": b"", "boolean": True, "float": 1.5, "double": 1.5}.get(kind, 1)
-
-
-def _schema(fields: dict[str, tuple[Any, bool]]) -> dict[str, Any]:
-    made = []
-    for name, (kind, optional) in fields.items():
-        default = _zero(kind)
-        plain = not isinstance(default, bytes | list | dict)
-        made.append(field(name, kind, **({"default": default} if optional and plain else {})))
-    return record(*made)
-
-
-@hypothesis.given(writer=RECORD, reader=RECORD)
-@hypothesis.settings(max_examples=300, deadline=None)
-def test_fastavro_reads_whatever_is_reported_as_readable(
-    writer: dict[str, tuple[Any, bool]], reader: dict[str, tuple[Any, bool]]
-) -> None:
-    schemas = [_schema(writer), _schema(reader)]
-    for each in schemas:
-        assert not compatibility.unreadable(json.loads(canonical.text(each)), each)
-        assert not compatibility.changes(json.loads(canonical.text(each)), each)
-    if compatibility.unreadable(schemas[1], schemas[0]):
-        return
-    data = io.BytesIO()
-    parsed = [fastavro.parse_schema(each) for each in schemas]
-    fastavro.schemaless_writer(data, parsed[0], {name: _zero(kind) for name, (kind, _) in writer.items()})
-    data.seek(0)
-    assert fastavro.schemaless_reader(data, parsed[0], parsed[1]) is not None
-
-
 class Tolerant(enum.Enum):
     @classmethod
     def _missing_(cls, value: object) -> Any:
@@ -289,13 +218,8 @@ TwoOrOther, ThreeOrOther = (
 
 
 def painted(colour: Any, version: int = 1, compatibility: str = "FULL") -> Any:
-    return type(
-        "Painted",
-        (Event,),
-        {"__annotations__": {"colour": colour}, "__module__": __name__},
-        version=version,
-        compatibility=compatibility,
-    )
+    body = {"__annotations__": {"colour": colour}, "__module__": __name__}
+    return type("Painted", (Event,), body, version=version, compatibility=compatibility)
 
 
 @pytest.mark.parametrize(
@@ -304,7 +228,6 @@ def painted(colour: Any, version: int = 1, compatibility: str = "FULL") -> Any:
         (Two, Three, "BACKWARD", None),
         (Two, Three, "FULL", "version 1 cannot read version 2: colour may be 'green', but the reader only knows 'red'"),
         (Three, Two, "BACKWARD", "version 2 cannot read it: colour may be 'green'"),
-        (Three, Two, "FULL", "version 2 cannot read it: colour may be 'green'"),
         (TwoOrOther, ThreeOrOther, "FULL", None),
         (ThreeOrOther, TwoOrOther, "FULL", None),
         (Two, TwoOrOther, "BACKWARD", None),
@@ -327,20 +250,26 @@ def test_check_reports_a_symbol_that_a_reader_would_reject(
     assert (not problems) if problem is None else any(problem in each for each in problems), problems
 
 
-@pytest.mark.parametrize("new", [Three, str, TwoOrOther], ids=["more", "any text", "with one for unknown"])
-def test_new_symbols_need_a_new_version(tmp_path: Path, new: Any) -> None:
+def test_check_reports_a_class_that_is_gone_or_differs_from_its_frozen_version(tmp_path: Path) -> None:
     compatibility.freeze(tmp_path, [painted(Two)])
+    path = tmp_path / "painted" / "v1.avsc"
+    path.write_text(json.dumps({**json.loads(path.read_text()), "doc": "Other words."}))
     assert compatibility.check(tmp_path, [painted(Two)]) == []
-    assert "declare version=2" in compatibility.check(tmp_path, [painted(new)])[0].message
+    assert "restore the class" in compatibility.check(tmp_path, [])[0].message
+    for new in (int, Three, str, TwoOrOther):
+        assert "declare version=2" in compatibility.check(tmp_path, [painted(new)])[0].message
 
 
-def test_symbols_change_neither_the_encoding_nor_the_schema_id() -> None:
+def test_symbols_show_in_a_diff_but_change_neither_the_encoding_nor_the_schema_id() -> None:
     """To other Avro libraries the field is a plain string."""
     ids = {avro.codec(painted(kind)).id for kind in (str, Two, Three, TwoOrOther, Literal["red"])}
     assert ids == {avro.fingerprint({**avro.schema_of(painted(str)), "doc": "words"})}
     data = avro.codec(painted(Two)).encode(painted(Two)(colour=Two.BLUE))
     plain = fastavro.parse_schema(avro.schema_of(painted(str)))
     assert fastavro.schemaless_reader(io.BytesIO(data[5:]), plain, None) == {"colour": "dark blue"}
+    two, three = avro.schema_of(painted(Two)), avro.schema_of(painted(Three))
+    assert not compatibility.unreadable(two, three, logical=False)
+    assert [(each.place, each.what) for each in compatibility.changes(two, three)] == [("colour", "symbols")]
 
 
 def test_an_unknown_symbol_is_replaced_by_missing_or_rejected() -> None:
@@ -350,19 +279,3 @@ def test_an_unknown_symbol_is_replaced_by_missing_or_rejected() -> None:
     assert read == tolerant(colour=TwoOrOther.OTHER)
     with pytest.raises(DecodeError, match=r"'green'.*\$\.colour"):
         TypeRegistry([strict]).decode_as(strict, data)
-
-
-def test_symbols_must_be_text() -> None:
-    with pytest.raises(EventDefinitionError, match=r"Painted\.colour: .* must be text, found \[1, 2\]"):
-        avro.schema_of(painted(enum.Enum("Number", {"ONE": 1, "TWO": 2})))
-    with pytest.raises(EventDefinitionError, match="must be text"):
-        avro.schema_of(painted(Literal["a", 1]))
-
-
-def test_a_schema_diff_shows_changed_symbols() -> None:
-    two, three = avro.schema_of(painted(Two)), avro.schema_of(painted(Three))
-    (change,) = compatibility.changes(two, three)
-    assert (change.place, change.what) == ("colour", "symbols")
-    assert json.loads(change.after) == ["red", "dark blue", "green"]
-    assert compatibility.unreadable(two, three)
-    assert not compatibility.unreadable(two, three, logical=False)

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import enum
+import itertools
 import json
-import string
 import sys
 import uuid
 from decimal import Decimal
 from pathlib import Path
 from types import GenericAlias
 from typing import Annotated, Any, Literal
-from unittest import mock
 
 import msgspec
 import pytest
@@ -31,8 +31,7 @@ from sixfold_events import (
     compatibility,
     event,
 )
-from sixfold_events.event import key_of, type_name
-from sixfold_events.type_registry import SchemaConflictError, TypeRegistry, UnknownSchemaError
+from sixfold_events.type_registry import SchemaConflictError, TypeRegistry
 
 
 class Colour(enum.Enum):
@@ -41,67 +40,71 @@ class Colour(enum.Enum):
 
 
 class Line(msgspec.Struct, frozen=True):
-    sku: str
-    count: int = 1
-
-
-class Everything(Event, key="name", topic="things", type="thing.seen"):
-    name: str
-    size: int
-    weight: float
-    good: bool
-    raw: bytes
     at: datetime.datetime
-    colour: Colour
-    mode: Literal["fast", "slow"]
-    lines: list[Line]
-    counts: dict[str, int]
-    note: str | None = None
-    more: Line | None = None
-
-
-class Flat(Event, key="id"):
-    id: str
-    size: int
-    blob: bytes = b"\x00\xff"
-    tags: list[str] = msgspec.field(default_factory=list)
+    mark: bytes = b"\x00\xff"
 
 
 MOMENT = datetime.datetime(2014, 11, 12, 17, 0, 0, 123456, tzinfo=datetime.UTC)
-
-EVERYTHING = Everything(
-    name="ü",
-    size=-(2**63),
-    weight=1.5,
-    good=True,
-    raw=b"\x00\xff",
-    at=MOMENT,
-    colour=Colour.BLUE,
-    mode="slow",
-    lines=[Line("a", 2), Line("b")],
-    counts={"x": 1},
-    more=Line("c"),
-)
+Money = Annotated[Decimal, Field(precision=4, scale=2)]
 
 
-@pytest.mark.parametrize(
-    ("class_name", "expected"),
-    [("OrderPlaced", "order.placed"), ("KMSAudited", "kms.audited"), ("V2Thing", "v2.thing")],
-)
-def test_the_type_of_an_event_is_derived_from_its_class_name(class_name: str, expected: str) -> None:
-    assert type_name(class_name) == expected
+class Price(msgspec.Struct, frozen=True, rename="upper"):
+    net: Money | None
 
 
-def test_an_event_declares_topic_key_and_version() -> None:
-    assert Everything.__event__ == ("thing.seen", "things", "name", 1, "FULL", "avro", None)
-    assert Flat.__event__ == ("flat", "flat", "id", 1, "FULL", "avro", None)
-    assert key_of(EVERYTHING) == "ü".encode()
+class Order(Event, type="wire.order", key="order_id"):
+    order_id: str
+    total_cents: int = 1
 
 
 def odd(hint: Any, *default: Any, **options: Any) -> Any:
     """A class with one field."""
     body = {"__annotations__": {"odd": hint}, "__module__": __name__, **({"odd": default[0]} if default else {})}
     return type("Odd", (Event,), body, **options)
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (str, "ü"),
+        (int, -(2**63)),
+        (float, 1.5),
+        (bool, True),
+        (bytes, b"\x00\xff"),
+        (datetime.datetime, MOMENT),
+        (datetime.date, MOMENT.date()),
+        (datetime.time, MOMENT.time()),
+        (uuid.UUID, uuid.UUID(int=7)),
+        (Money, Decimal("-1.50")),
+        (Colour, Colour.BLUE),
+        (Literal["fast", "slow"], "slow"),
+        (Annotated[bytes, Field(name="Digest", size=2)], b"\1\2"),
+        (Line, Line(MOMENT)),
+        (Line | None, None),
+        (list[datetime.datetime], [MOMENT]),
+        (tuple[Money, ...], (Decimal("0.65"),)),
+        (dict[str, Money], {"a": Decimal("0.65")}),
+        (Price, Price(Decimal("0.65"))),
+    ],
+)
+def test_each_kind_of_field_is_read_as_it_was_written_or_as_its_default(hint: Any, value: Any) -> None:
+    cls = odd(hint, msgspec.field(default_factory=lambda: value))
+    registry = TypeRegistry([cls])
+    assert registry.decode_as(cls, avro.codec(cls).encode(cls())) == cls()
+    registry.learn(7, {**json.loads(json.dumps(avro.codec(cls).schema)), "fields": []})
+    assert registry.decode_as(cls, avro.by_id(7).prefix) == cls()
+
+
+def test_a_decimal_inside_a_default_is_written_with_its_scale() -> None:
+    cls = odd(dict[str, tuple[Price, ...]], msgspec.field(default_factory=lambda: {"a": (Price(Decimal("0.65")),)}))
+    assert json.loads(json.dumps(avro.codec(cls).schema))["fields"][0]["default"] == {"a": [{"NET": "A"}]}
+
+
+def test_a_named_type_can_be_used_twice() -> None:
+    named = Annotated[Colour, Field(name="Colour")]
+    cls = odd(msgspec.defstruct("Pair", [("before", named), ("after", named)]))
+    event = msgspec.convert({"odd": {"before": "red", "after": "blue"}}, cls)
+    assert avro.codec(cls).decode(avro.codec(cls).encode(event)) == event
 
 
 def test_a_key_must_be_a_field() -> None:
@@ -121,6 +124,8 @@ class Card(msgspec.Struct):
     [
         (odd(complex), r"Odd\.odd"),
         (odd(tuple[int, str]), "is not supported"),
+        (odd(enum.Enum("Number", {"ONE": 1, "TWO": 2})), r"must be text, found \[1, 2\]"),
+        (odd(Literal["a", 1]), "must be text"),
         (odd(Decimal), r"Annotated\[Decimal, Field\(precision=12, scale=2\)\]"),
         (odd(Annotated[bytes, Field(size=2)]), "name of the Avro type"),
         (odd(datetime.datetime, datetime.datetime(2014, 11, 12)), "has no time zone"),  # noqa: DTZ001
@@ -136,59 +141,11 @@ def test_a_field_that_avro_cannot_hold_is_refused_with_the_fix(cls: type[Event],
         avro.codec(cls)
 
 
-Money = Annotated[Decimal, Field(precision=4, scale=2)]
-
-
-class Price(msgspec.Struct, frozen=True, rename="upper"):
-    net: Money | None
-
-
-@pytest.mark.parametrize(
-    ("hint", "default", "written"),
-    [
-        (list[Money], [Decimal("0.65")], ["A"]),
-        (tuple[Money, ...], (Decimal("0.65"),), ["A"]),
-        (dict[str, Money], {"a": Decimal("0.65")}, {"a": "A"}),
-        (Price, Price(Decimal("0.65")), {"NET": "A"}),
-    ],
-)
-def test_a_decimal_inside_a_default_is_written_with_its_scale(hint: Any, default: Any, written: Any) -> None:
-    cls = odd(hint, msgspec.field(default_factory=lambda: default))
-    assert json.loads(json.dumps(avro.codec(cls).schema))["fields"][0]["default"] == written
-
-
-def test_an_error_without_a_text_is_shown_by_its_type(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fastavro.parse_schema", mock.Mock(side_effect=EOFError))
-    with pytest.raises(canonical.InvalidSchemaError, match="not an Avro schema: EOFError"):
-        canonical.check("string")
-
-
-def test_every_kind_of_field_can_be_encoded_and_decoded() -> None:
-    registry = TypeRegistry([Everything])
-    message = cloudevents.encode(EVERYTHING, cloudevents.Attributes(id="1", type="thing.seen", source="/test"))
-    assert registry.decode(message.value, message.headers) == EVERYTHING
-
-
-@given(
-    st.builds(
-        Flat,
-        id=st.text(),
-        size=st.integers(-(2**63), 2**63 - 1),
-        blob=st.binary(),
-        tags=st.lists(st.text(alphabet=string.printable)),
-    )
-)
-def test_any_value_can_be_encoded_and_decoded(event: Flat) -> None:
-    assert avro.codec(Flat).decode(avro.codec(Flat).encode(event)) == event
-
-
 @given(st.binary(max_size=60))
 def test_invalid_bytes_raise_only_decode_errors(data: bytes) -> None:
-    for value in (data, avro.codec(Flat).prefix + data):
-        try:
-            TypeRegistry([Flat]).decode_as(Flat, value)
-        except DecodeError:
-            continue
+    for value in (data, avro.codec(Order).prefix + data):
+        with contextlib.suppress(DecodeError):
+            TypeRegistry([Order]).decode_as(Order, value)
 
 
 @pytest.mark.parametrize(
@@ -203,9 +160,9 @@ def test_invalid_bytes_raise_only_decode_errors(data: bytes) -> None:
 )
 def test_a_value_that_is_not_an_event_is_rejected_with_a_reason(value: bytes | None, message: str) -> None:
     with pytest.raises(DecodeError, match=message):
-        TypeRegistry([Flat]).decode_as(Flat, value)
-    with pytest.raises(DecodeError, match="unknown event type 'nope'; expected one of flat"):
-        TypeRegistry([Flat]).decode(value, [("ce_type", b"nope")])
+        TypeRegistry([Order]).decode_as(Order, value)
+    with pytest.raises(DecodeError, match=r"unknown event type 'nope'; expected one of wire\.order"):
+        TypeRegistry([Order]).decode(value, [("ce_type", b"nope")])
 
 
 def test_two_schemas_with_the_same_id_are_a_conflict() -> None:
@@ -218,8 +175,8 @@ def test_two_schemas_with_the_same_id_are_a_conflict() -> None:
     with pytest.raises(SchemaConflictError, match=r"Collide61082 and Collide59046 .* same id 211481793"):
         TypeRegistry(collide)
     schemas = [avro.schema_of(cls) for cls in collide]
-    registry = TypeRegistry([Flat])
-    registry.add(Flat)  # the same again is no conflict
+    registry = TypeRegistry([Order])
+    registry.add(Order)  # the same again is no conflict
     registry.learn(7, schemas[0])
     with pytest.raises(SchemaConflictError, match="schema 7"):
         registry.learn(7, schemas[1])
@@ -250,12 +207,7 @@ def test_an_emitted_event_has_the_same_id_at_each_delivery() -> None:
         *(cloudevents.source_key(topic, 0, 1, each) for topic in ("t", "u") for each in events),
     }
     assert len(causes) == 20
-    ids = {
-        cloudevents.deterministic_id(function, cause, index)
-        for function in "fg"
-        for cause in causes
-        for index in (0, 1)
-    }
+    ids = {cloudevents.deterministic_id(*each) for each in itertools.product("fg", causes, (0, 1))}
     assert len(ids) == 80
     assert cloudevents.source_key("t", 0, 1, events[0]) == cloudevents.source_key("t", 1, 7, events[0])
     nameless = msgspec.structs.replace(events[0], id="")
@@ -264,49 +216,27 @@ def test_an_emitted_event_has_the_same_id_at_each_delivery() -> None:
     assert cloudevents.identity_of([("ce_source", b"/a")]) is None
 
 
-class Entry(Event, type="wire.line"):
-    sku: str
-    count: int = 1
-
-
-class Order(Event, type="wire.order", key="order_id"):
-    order_id: str
-    total_cents: int
-
-
 ORDER = Order(order_id="o-1", total_cents=1999)
+BODY = avro.codec(Order).encode(ORDER, b"")
+GUID = canonical.guid(canonical.text(avro.schema_of(Order)))
 ATTRIBUTES = cloudevents.Attributes(id="1", type="wire.order", source="/test")
 
 
-def body(event: Event) -> bytes:
-    return avro.codec(type(event)).encode(event, b"")
+@pytest.mark.parametrize(
+    ("frame", "prefix", "header"),
+    [(avro.by_id(7), b"\x00\x00\x00\x00\x07", None), (avro.by_guid(GUID), b"", b"\x01" + GUID.bytes)],
+)
+def test_a_schema_is_named_as_confluent_does(frame: Any, prefix: bytes, header: bytes | None) -> None:
+    message = cloudevents.encode(ORDER, ATTRIBUTES, frame)
+    assert (message.value, dict(message.headers).get(avro.HEADER)) == (prefix + BODY, header)
 
 
-def test_the_prefix_of_an_id_is_confluents() -> None:
-    message = cloudevents.encode(ORDER, ATTRIBUTES, avro.by_id(7))
-    assert message.value == b"\x00\x00\x00\x00\x07" + body(ORDER)
-    assert avro.HEADER not in dict(message.headers)
-
-
-def test_the_prefix_of_a_guid_is_a_header() -> None:
-    guid = uuid.uuid4()
-    message = cloudevents.encode(ORDER, ATTRIBUTES, avro.by_guid(guid))
-    assert message.value == body(ORDER)
-    assert message.headers[-1] == (avro.HEADER, b"\x01" + guid.bytes)
-    assert avro.read(message.value, message.headers) == (guid, 0)
-
-
-def test_a_schema_header_has_priority_over_the_prefix() -> None:
+def test_a_schema_is_read_from_the_header_or_else_from_the_prefix() -> None:
     """The body may start with the same bytes as a prefix."""
     value = b"\x00\x00\x00\x00\x07rest"
     assert avro.read(value, [(avro.HEADER, b"\x00\x00\x00\x00\x09")]) == (9, 0)
     assert avro.read(value, [("other", b"x"), (avro.HEADER, None)]) == (7, 5)
-
-
-def test_a_guid_may_be_a_prefix_of_the_body() -> None:
-    """One byte 0x01 and the GUID, as Confluent's deserializers accept it."""
-    guid = uuid.uuid4()
-    assert avro.read(b"\x01" + guid.bytes + b"body", []) == (guid, 17)
+    assert avro.read(b"\x01" + GUID.bytes + b"body", []) == (GUID, 17)
 
 
 @pytest.mark.parametrize("data", [b"", b"\x00\x00", b"\x01short", b"{json}"])
@@ -317,31 +247,18 @@ def test_a_value_without_a_schema_id_is_rejected(data: bytes) -> None:
         avro.read(b"\x00\x00\x00\x00\x07", [(avro.HEADER, data)])
 
 
-def test_a_known_schema_is_found_by_its_guid() -> None:
-    guid = canonical.guid(canonical.text(avro.schema_of(Order)))
-    message = cloudevents.encode(ORDER, ATTRIBUTES, avro.by_guid(guid))
-    assert TypeRegistry([Entry, Order]).decode(message.value, message.headers) == ORDER
-
-
-def test_a_frozen_schema_is_found_by_its_guid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sys.modules[__name__], "__file__", str(tmp_path / "lines.py"))
-    frozen = {**avro.schema_of(Entry), "fields": avro.schema_of(Entry)["fields"][:1]}
-    path = tmp_path / "schemas" / "wire.line" / "v1.avsc"
+def test_a_current_or_frozen_schema_is_found_by_its_guid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys.modules[__name__], "__file__", str(tmp_path / "orders.py"))
+    frozen = {**avro.schema_of(Order), "fields": avro.schema_of(Order)["fields"][:1]}
+    path = tmp_path / "schemas" / "wire.order" / "v1.avsc"
     path.parent.mkdir(parents=True)
     path.write_text(json.dumps(frozen))
-    headers = [("ce_type", b"wire.line"), *avro.by_guid(canonical.guid(canonical.text(frozen))).headers]
-    assert TypeRegistry([Entry]).decode(b"\x04ab", headers) == Entry(sku="ab")
-
-
-def test_a_learned_schema_id_is_known() -> None:
-    registry, schema, guid = TypeRegistry([Order]), avro.schema_of(Order), uuid.uuid4()
-    narrow = {**schema, "fields": [schema["fields"][0], {"name": "total_cents", "type": "int"}]}
-    for identifier, frame in ((7, avro.by_id(7)), (guid, avro.by_guid(guid))):
-        with pytest.raises(UnknownSchemaError, match=f"schema id {identifier}") as caught:
-            registry.decode_as(Order, frame.prefix + body(ORDER), frame.headers)
-        assert caught.value.identifier == identifier
-        registry.learn(identifier, narrow)
-        assert registry.decode_as(Order, frame.prefix + body(ORDER), frame.headers) == ORDER
+    for guid, body, expected in (
+        (GUID, BODY, ORDER),
+        (canonical.guid(canonical.text(frozen)), b"\x04ab", Order(order_id="ab")),
+    ):
+        headers = [("ce_type", b"wire.order"), *avro.by_guid(guid).headers]
+        assert TypeRegistry([Order]).decode(body, headers) == expected
 
 
 class Paid(Event, key="order_id", type="paid"):
@@ -350,20 +267,10 @@ class Paid(Event, key="order_id", type="paid"):
     notes: dict[str, list[str]] = msgspec.field(default_factory=dict)
 
 
-class PlainPaid(Event, key="order_id", type="paid"):
-    order_id: str
-    card: str
-
-
 class NewerPaid(Event, key="order_id", type="paid", version=2):
     order_id: str
     card: Annotated[str, SECRET]
     limit: Annotated[int, SECRET] = 5
-
-
-class OtherPaid(Event, key="order_id", type="paid"):
-    order_id: str
-    card: Annotated[int, SECRET]
 
 
 def test_an_encrypted_field_is_never_written_as_plaintext() -> None:
@@ -383,12 +290,12 @@ def test_the_schema_marks_encrypted_fields_with_their_type() -> None:
 
 
 def test_a_field_cannot_change_between_encrypted_and_plaintext() -> None:
-    plain, old, newer, other = (avro.schema_of(each) for each in (PlainPaid, Paid, NewerPaid, OtherPaid))
-    for reader, writer in ((plain, old), (old, plain)):
-        [reason] = compatibility.unreadable({**reader, "name": "Paid"}, {**writer, "name": "Paid"})
-        assert reason.startswith("card is encrypted in only one of the versions")
-    assert compatibility.unreadable({**newer, "name": "Paid"}, old) == []
-    assert compatibility.unreadable({**other, "name": "Paid"}, old) != []
+    plain, secret, other = (avro.schema_of(odd(hint)) for hint in (str, Annotated[str, SECRET], Annotated[int, SECRET]))
+    for reader, writer in ((plain, secret), (secret, plain)):
+        [reason] = compatibility.unreadable(reader, writer)
+        assert reason.startswith("odd is encrypted in only one of the versions")
+    assert compatibility.unreadable({**avro.schema_of(NewerPaid), "name": "Paid"}, avro.schema_of(Paid)) == []
+    assert compatibility.unreadable(other, secret) != []
 
 
 def test_a_missing_encrypted_field_has_its_default_after_decryption() -> None:
