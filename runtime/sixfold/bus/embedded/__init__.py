@@ -70,7 +70,8 @@ def acquire(folder: Path) -> FileLock | None:
     """
     lock = FileLock(folder / "lock")
     try:
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        for each in (folder.parent, folder):  # `parents` would ignore the mode
+            each.mkdir(mode=0o700, parents=True, exist_ok=True)
         lock.acquire()
     except LockHeldError:
         return None

@@ -10,7 +10,15 @@ from typing import TypeVar
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import partitioner, validation
-from sixfold.bus.base import NewRecord, Offsets, Position, TopicPartition, TopicSpec, UnknownTopicError
+from sixfold.bus.base import (
+    NewRecord,
+    Offsets,
+    Position,
+    RecordTooLargeError,
+    TopicPartition,
+    TopicSpec,
+    UnknownTopicError,
+)
 from sixfold.bus.embedded import Settings, protocol, record_batch
 from sixfold.bus.embedded.connection import BrokerConnection
 
@@ -140,9 +148,9 @@ class TopicCache:
             await self.topic(name)
         try:
             return await self._write(records, consumer, group, state, offsets, keep)
-        except (UnknownTopicError, errors.UsageError):
-            # A topic may have been deleted and created again, or extended, since its ids were read. Nothing was stored
-            # then.
+        except (UnknownTopicError, RecordTooLargeError, errors.UsageError):
+            # Nothing was stored. Since it was read, a topic may have been created again, or got more partitions or a
+            # higher limit.
             known = dict(self._topics)
             await self.refresh()
             if all(known.get(record.topic) == self._topics.get(record.topic) for record in records):

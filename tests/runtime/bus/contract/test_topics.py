@@ -114,8 +114,7 @@ async def test_a_new_record_bytes_max_applies_soon(place: buses.Place, bus: Bus,
 
     async with buses.open_bus(place) as other:
         assert not await is_taken(other)
-        changer = bus if place.is_kafka else other  # an embedded bus does not notice a limit that another one raised
-        await changer.alter_topic(msgspec.structs.replace(spec, record_bytes_max=1_500_000))
+        await bus.alter_topic(msgspec.structs.replace(spec, record_bytes_max=1_500_000))
         await waiting.eventually(lambda: is_taken(other), "the larger record is taken")
         await other.alter_topic(spec)
         assert not await is_taken(other)

@@ -45,13 +45,14 @@ async def test_the_next_bus_takes_over_when_the_first_one_closes(folder: Path) -
     assert not embedded.socket_path(folder).exists()
 
 
-async def test_only_this_user_can_reach_the_log(folder: Path) -> None:
+async def test_only_this_user_can_reach_the_log(tmp_path: Path) -> None:
+    folder = tmp_path / "data" / "bus"
     async with EmbeddedBus(folder, clock=CLOCK):
         modes = await asyncio.to_thread(
             lambda: {path.name: stat.S_IMODE(path.stat().st_mode) for path in folder.iterdir()}
         )
         assert modes == {"lock": 0o600, "bus.sock": 0o600, "log.sqlite": 0o600, "log.sqlite-wal": 0o600}
-        assert stat.S_IMODE((await asyncio.to_thread(folder.stat)).st_mode) == 0o700
+        assert {stat.S_IMODE(each.stat().st_mode) for each in (folder, folder.parent)} == {0o700}
 
 
 async def test_a_file_that_is_not_a_log_is_rejected_unchanged(tmp_path: Path) -> None:
