@@ -350,11 +350,15 @@ class BatchContext(Sequence[Context]):
     failed record are dropped.
     """
 
-    def __init__(self, function: AnyFunction, items: Sequence[Item], process: Process, attempt: int = 1) -> None:
+    def __init__(
+        self, function: AnyFunction, items: Sequence[Item], process: Process, attempts: Sequence[int] = ()
+    ) -> None:
         self.function = function
         self.process = process
-        self.attempt = attempt
-        """Number of this attempt, from 1. Failed attempts before a restart or a rebalance count, too."""
+        self.attempts = attempts or [1] * len(items)
+        """For each record, the number of its attempt, from 1. Those from a retry topic may differ from each other."""
+        self.attempt = max(self.attempts, default=1)
+        """The highest number in `attempts`. Failed attempts before a restart or a rebalance count, too."""
         self.items = items
         self._contexts: dict[int, Context] = {}
         self._shared: dict[tuple[str, AssignedPartition], dict[str, bytes | None]] = {}
@@ -437,7 +441,7 @@ class _BatchItem(Context):
         self, batch: BatchContext, place: int, shared: dict[tuple[str, AssignedPartition], dict[str, bytes | None]]
     ):
         record, partition = batch.items[place]
-        super().__init__(batch.function, record, batch.process, partition.tables, batch.attempt)
+        super().__init__(batch.function, record, batch.process, partition.tables, batch.attempts[place])
         self.number = partition.tp.partition
         self._shared = {name: shared.setdefault((name, partition), {}) for name in batch.function.tables}
 

@@ -49,17 +49,18 @@ class BatchProcessor(Processor):
         if not taken:
             self._uncalled()
             return
-        shown = taken
-        if self._retry_topic is not None:
+        shown, attempts = taken, [attempt] * len(taken)
+        if self._retry_topic is not None and any(record.topic == self._retry_topic for record, _ in taken):
             shown = [(self._original(record), partition) for record, partition in taken]
-        ctx = BatchContext(self._function, shown, self._process, attempt)
-        error = await self._call(runner, events, taken, ctx, now)
+            attempts = [self._number(record, attempt) for record, _ in taken]
+        ctx = BatchContext(self._function, shown, self._process, attempts)
+        error = await self._call(runner, events, taken, ctx, attempt, now)
         now, began = self._process.clock.monotonic(), now
         self._counters.observe(now - began)
         self._counters.observe_batch(len(events))
         self._told(error or next(iter(ctx.failures.values()), None), now)
         if error is None:
-            await self._complete_batch(lane, taken, ctx, now)
+            await self._complete_batch(lane, taken, ctx, attempt, now)
         else:
             self._fail_batch(lane, taken, attempt, error, now)
 
@@ -213,6 +214,7 @@ class BatchProcessor(Processor):
         events: Sequence[Event],
         items: Sequence[queues.Item],
         ctx: BatchContext,
+        attempt: int,
         now_s: float,
     ) -> BaseException | None:
         """Calls the handler. Returns the exception that it raised."""
@@ -231,7 +233,7 @@ class BatchProcessor(Processor):
             runner.started_s = now_s
             if self._journal is not None:
                 held = [(record, partition.journal_number) for record, partition in items]
-                self._journal.begin(runner.number, held, ctx.attempt)
+                self._journal.begin(runner.number, held, attempt)
             call = self._caller.inline or self._caller.bound(runner)
             if self._process.tracing is not None:
                 system = tracing.system_of(self._process.bus_url)
@@ -256,7 +258,7 @@ class BatchProcessor(Processor):
         return error
 
     async def _complete_batch(
-        self, lane: queues.RecordQueue, items: Sequence[queues.Item], ctx: BatchContext, now_s: float
+        self, lane: queues.RecordQueue, items: Sequence[queues.Item], ctx: BatchContext, attempt: int, now_s: float
     ) -> None:
         """Completes the records of a batch after the handler has returned.
 
@@ -298,12 +300,12 @@ class BatchProcessor(Processor):
                 if partition.seen is not None:
                     self._handled(partition, digest_of(self._original(record)))
                 self._done(partition, record, size)
-            elif (waiting := self._failed(item, self._number(record, ctx.attempt), error, now_s)) is not None:
+            elif (waiting := self._failed(item, ctx.attempts[index], error, now_s)) is not None:
                 blocked.add(scope)
                 again.append(item)
                 due_s = max(due_s, waiting.at_s)
         if again:
-            self._again(lane, again, [(len(again), ctx.attempt + 1)], due_s)
+            self._again(lane, again, [(len(again), attempt + 1)], due_s)
 
     def _number(self, record: Record, attempt: int) -> int:
         """Returns the attempt number of `record` in the `attempt`-th try of its batch.

@@ -65,7 +65,7 @@ class Call:
 
     events: Any
     records: list[Record]
-    attempt: int
+    attempts: Sequence[int]
     name: str
     """Name of the parent process."""
     bus_url: str
@@ -151,14 +151,14 @@ def answer(function: AnyFunction, call: Call) -> Answer:
     batch: Any = None
     try:
         if function.batch is None:
-            contexts = [Context(function, call.records[0], process, rows, call.attempt)]
+            contexts = [Context(function, call.records[0], process, rows, call.attempts[0])]
             result = function.handler(call.events, contexts[0])
             if function.replies and isinstance(result, Event):
                 contexts[0].reply(result)
             failures: dict[int, BaseException] = {}
         else:
             items = [(each, _Home(TopicPartition(each.topic, each.partition), rows)) for each in call.records]
-            batch = BatchContext(function, items, process, call.attempt)
+            batch = BatchContext(function, items, process, call.attempts)
             function.handler(call.events, batch)
             contexts, failures = list(batch), {index: sendable(each) for index, each in batch.failures.items()}
     except Exception as error:
@@ -345,7 +345,7 @@ class HandlerProcess:
                 Call(
                     events=events,
                     records=context.records if isinstance(context, BatchContext) else [context.record],
-                    attempt=context.attempt,
+                    attempts=context.attempts if isinstance(context, BatchContext) else [context.attempt],
                     name=context.process.name,
                     data_dir=context.process.data_dir,
                     bus_url=context.process.bus_url,

@@ -122,7 +122,7 @@ async def test_a_retry_topic_ends_in_a_dead_letter_with_the_original_position(in
     @function(on=Order, retry=Retry(attempts_max=3, backoff_s=60, mode="topic"))
     async def handle(order: Order, ctx: Context) -> None:
         seen[ctx.record.offset] += 1
-        if order.number == 1 and seen[1] == 2:
+        if order.number == 1 and ctx.attempt == 2:
             raise PermanentError("no more")
         if order.number < 2:
             raise TemporaryError("down")
@@ -147,10 +147,10 @@ class Shop:
         @function(on=Order, emits=[Bill], tables=["sums"], retry=Retry(attempts_max=1, age_max_s=60), **options)
         async def bill(order: Order, ctx: Context) -> None:
             self.positions.append((ctx.record.topic, ctx.record.partition, ctx.record.offset))
-            if self.broken:
-                raise ValueError("broken")
             ctx.table("sums").put("last", order.number)
             ctx.emit(Bill(number=order.number))
+            if self.broken:
+                raise ValueError("broken")
 
         self.bill = bill
 
@@ -169,6 +169,7 @@ async def failed(count: int, *others: AnyFunction, **options: Any) -> AsyncItera
 async def test_a_redrive_affects_only_the_failed_function() -> None:
     other: list[int] = []
     async with failed(10, noting(other)) as (shop, harness):
+        assert await harness.table(shop.bill, "sums") == {}, "a failed attempt stores no row"
         before = sorted(shop.positions)
         shop.positions.clear()
         shop.broken = False
