@@ -117,21 +117,6 @@ class RegistryClient:
         """The version of `subject` that equals `schema`. Raises NotRegisteredError."""
         return _registered(await self._ask("POST", f"/subjects/{_quoted(subject)}", _body(schema)))
 
-    async def problems(self, subject: str, schema: Any) -> list[str]:
-        """Why `schema` is incompatible with `subject`; empty if it is compatible or the subject is new."""
-        path = f"/compatibility/subjects/{_quoted(subject)}/versions?verbose=true"
-        try:
-            found = await self._ask("POST", path, _body(schema))
-        except NotRegisteredError:
-            return []
-        if found["is_compatible"]:
-            return []
-        return [str(each) for each in found.get("messages") or ["the registry gave no reason"]]
-
-    async def subjects(self, prefix: str = "") -> list[str]:
-        query = f"?subjectPrefix={_quoted(prefix)}" if prefix else ""
-        return [str(each) for each in await self._ask("GET", f"/subjects{query}")]
-
     async def versions(self, subject: str) -> list[int]:
         """Version numbers of a subject. Raises NotRegisteredError."""
         return [int(each) for each in await self._ask("GET", f"/subjects/{_quoted(subject)}/versions")]
@@ -147,17 +132,6 @@ class RegistryClient:
         if (other := found.get("schemaType", "AVRO")) != kind:
             raise RegistryError(f"subject {subject} has schemas of type {other}; expected {kind}")
         return _registered(found)
-
-    async def delete_version(self, subject: str, version: int, *, permanent: bool = False) -> None:
-        """Marks a version of `subject` as deleted. With `permanent`, removes a version that is already marked."""
-        await self._ask("DELETE", f"/subjects/{_quoted(subject)}/versions/{version}{_permanent(permanent)}")
-
-    async def delete_subject(self, subject: str, *, permanent: bool = False) -> list[int]:
-        """Marks all versions of `subject` as deleted, and returns their numbers.
-
-        With `permanent`, removes a subject that is already marked.
-        """
-        return [int(each) for each in await self._ask("DELETE", f"/subjects/{_quoted(subject)}{_permanent(permanent)}")]
 
     async def compatibility(self, subject: str = "") -> str:
         """The compatibility level of a subject, or the global one."""
@@ -222,10 +196,6 @@ class RegistryClient:
 
 def _quoted(text: str) -> str:
     return urllib.parse.quote(text, safe="")
-
-
-def _permanent(permanent: bool) -> str:
-    return "?permanent=true" if permanent else ""
 
 
 def _body(schema: Any) -> dict[str, str]:

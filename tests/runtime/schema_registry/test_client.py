@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from tests.functions.schema_registry import local_server
-from tests.functions.schema_registry.local_server import NEEDED, V1, V2
+from tests.functions.schema_registry.local_server import NEEDED, V1
 from tests.runtime.schema_registry.stub_server import Answer, answering
 from tests.support import authorities, brokers, buses
 
@@ -28,7 +28,7 @@ def quick(*urls: str, **changes: Any) -> RegistrySettings:
     return dataclasses.replace(RegistrySettings(urls=urls, backoff_s=0.0, timeout_s=5.0), **changes)
 
 
-async def test_the_client_supports_all_operations_of_a_registry(tmp_path: Path) -> None:
+async def test_the_client_registers_and_reads_schemas_at_our_own_registry(tmp_path: Path) -> None:
     async with (
         local_server.served(buses.Place("embedded:", tmp_path)) as served,
         RegistryClient(quick(served.url, user="me", password=served.token)) as client,
@@ -38,22 +38,15 @@ async def test_the_client_supports_all_operations_of_a_registry(tmp_path: Path) 
         assert await client.lookup("order/value", V1) == first
         assert first.guid is not None
         assert await client.schema(first.id) == await client.schema(first.guid) == V1
-        assert await client.problems("order/value", V2) == []
-        assert await client.problems("not there", V2) == []
-        assert "price has no default" in (await client.problems("order/value", NEEDED))[0]
         with pytest.raises(IncompatibleError, match="price has no default"):
             await client.register("order/value", NEEDED)
         await served.ask("PUT", "/config/order%2Fvalue", {"compatibility": "NONE"})
         assert await client.compatibility("order/value") == "NONE"
         assert await client.compatibility() == await client.compatibility("other") == "BACKWARD"
         assert (await client.register("order/value", NEEDED)).version == 2
-        assert await client.subjects() == await client.subjects("order/") == ["order/value"]
         assert await client.versions("order/value") == [1, 2]
         assert await client.version("order/value", 1) == ("order/value", 1, first.id, V1)
         assert (await client.version("order/value")).schema == NEEDED
-        await client.delete_version("order/value", 1)
-        assert await client.delete_subject("order/value") == [2]
-        assert await client.delete_subject("order/value", permanent=True) == [1, 2]
 
 
 async def test_the_embedded_registry_needs_a_running_gateway(tmp_path: Path) -> None:
@@ -65,9 +58,9 @@ async def test_the_embedded_registry_needs_a_running_gateway(tmp_path: Path) -> 
 async def test_credentials_are_sent_as_configured() -> None:
     async with answering(FOUND) as app:
         async with RegistryClient(quick(app.url, user="me", password="päss:word")) as client:
-            await client.subjects()
+            await client.schema(7)
         async with RegistryClient(quick(app.url, user="me", password="x", token="t0ken")) as client:
-            await client.subjects()
+            await client.schema(7)
         basic, bearer = (request.headers["authorization"] for request in app.requests)
         assert base64.b64decode(basic.removeprefix("Basic ")).decode() == "me:päss:word"
         assert bearer == "Bearer t0ken"
