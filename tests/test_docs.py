@@ -19,6 +19,9 @@ from sixfold_functions.deploy.revision import appspec
 
 CLASSES = sorted(capability.installed().registry.classes.values(), key=lambda cls: cls.__event__.type)
 PAGES = pages.pages()
+README = Page(ROOT / "README.md")
+FRAMEWORK = Page(ROOT / "docs" / "internals" / "framework.md")
+LINES_MAX = 150
 NAMED = re.compile(r"(SIXFOLD_[A-Z0-9_]*[A-Z0-9])(?![A-Z0-9_])")
 
 
@@ -79,6 +82,34 @@ def test_every_variable_that_the_code_names_is_on_the_page_of_variables() -> Non
     """Those that it reads, and those that a message or a docstring mentions."""
     named = {name for path in reference.sources() for name in NAMED.findall(path.read_text())}
     assert named - set(reference.variables()) == set()
+
+
+def test_the_readme_is_short_and_shows_a_function_at_once() -> None:
+    """A reader sees working code on the first screen, and finds the two commands that a newcomer needs."""
+    assert README.text.count("\n") <= LINES_MAX
+    assert README.blocks[0].kind == "python"
+    assert "@function(" in README.blocks[0].text
+    assert README.text[: README.text.index("@function(")].count("\n") < 25
+    assert {"make demo\n", "make test\n"} <= {block.text for block in README.blocks}
+
+
+def test_every_page_is_listed_in_the_index() -> None:
+    """A page that no list names is found by nobody."""
+    folder = ROOT / "docs"
+    listed = {(folder / link).resolve() for link in Page(folder / "README.md").links}
+    assert [str(page) for page in PAGES if page.path.is_relative_to(folder) and page.path not in listed] == [
+        "docs/README.md"
+    ]
+
+
+def test_the_map_of_the_framework_names_code_that_exists() -> None:
+    """Each row with a link to a module names functions, classes or constants of that module."""
+    rows = re.findall(r"\]\(([^)]+\.py)\) ((?:`[\w.]+`(?:, )?)+)", FRAMEWORK.text)
+    assert len(rows) > 40
+    for link, names in rows:
+        text = (FRAMEWORK.path.parent / link).read_text()
+        for name in re.findall(r"\w+", names):
+            assert re.search(rf"^{name}\b|\b(?:class|def) {name}\b", text, re.MULTILINE), f"{link} has no {name}"
 
 
 def test_the_appspecs_in_the_documentation_are_valid_and_those_of_the_example() -> None:
