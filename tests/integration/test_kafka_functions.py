@@ -150,6 +150,17 @@ async def test_records_in_an_open_transaction_are_lag(kafka: Bus, cluster: buses
             await eventually(lambda: nothing_left(kafka, take), "nothing is left", SOON_S)
 
 
+async def test_a_function_with_standby_gets_standby_copies(kafka: Bus, tmp_path: Path) -> None:
+    async with running(kafka, tmp_path, taking("warm", [], tables=["sums"], standby=True)) as (run,):
+
+        def lag() -> int | None:
+            if run.worker is not None:
+                run.worker.count()
+            return run.counters.standby_lag
+
+        await eventually(lambda: lag() == 0, "it counts what its copies lack", 60)
+
+
 async def test_new_partitions_are_read_soon_and_from_their_beginning(kafka: Bus, tmp_path: Path) -> None:
     handled: list[int] = []
     take = taking("grow", handled, start=LATEST)

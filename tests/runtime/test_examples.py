@@ -28,6 +28,13 @@ def load(path: str) -> Any:
     return base.value_of(str(EXAMPLES / path))
 
 
+async def test_the_minimal_example_accepts_an_order() -> None:
+    example = load("01-minimal/orders.py")
+    async with Harness(example.accept) as harness:
+        await deliver(harness, example.OrderPlaced(order_id="o-1", amount_cents=5))
+        assert [each.order_id for each in await harness.emitted(example.OrderAccepted)] == ["o-1"]
+
+
 async def test_the_state_example_sums_up_and_rejects_an_overdraft() -> None:
     example = load("02-state/balances.py")
     moves = [("ada", 500), ("bob", 100), ("ada", -200), ("bob", -101), ("bob", -100)]

@@ -16,6 +16,7 @@ from tests.support.waiting import deliver, eventually
 from sixfold import App, Batch, BatchContext, Context, Event, PermanentError, Retry, TemporaryError, function
 from sixfold.bus import reader
 from sixfold.bus.base import BusUnavailableError, Consumer, Record
+from sixfold.clock import SystemClock
 from sixfold.context import UndeclaredEmitError
 from sixfold.devtools.invoke import invoke, invoke_from
 from sixfold.errors import UsageError
@@ -118,6 +119,18 @@ async def test_an_error_has_the_format_of_lambda_and_the_verdict_of_a_worker(err
     assert (done.error.errorType, done.error.errorMessage) == (type(error).__name__, str(error))
     assert "raise error" in done.error.stackTrace[-1]
     assert (done.verdict, done.outputs) == (verdict, [])
+
+
+async def test_invoke_enforces_the_time_limit() -> None:
+    @function(on=Bought, name="sleepy", timeout_s=0.02)
+    async def sleepy(event: Bought, ctx: Context) -> None:
+        await asyncio.Event().wait()
+
+    process = offline()
+    process.clock = SystemClock()
+    done = await invoke(sleepy, Bought(who="ada", cents=1), process=process)
+    assert done.error is not None
+    assert done.error.errorType == "AttemptTimeoutError"
 
 
 async def test_invoke_handles_stored_records_like_a_worker_without_effects() -> None:

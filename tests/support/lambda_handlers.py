@@ -47,6 +47,13 @@ def once(event: dict[str, Any], context: Any) -> str:
     return "OK"
 
 
+def together(event: dict[str, Any], context: Any) -> None:
+    """Returns when another process is called too."""
+    tell(os.getpid())
+    while len(set(told())) < 2:
+        time.sleep(0.01)
+
+
 def values(event: dict[str, Any], context: Any) -> None:
     for value in values_of(event):
         tell(value)

@@ -100,6 +100,12 @@ async def test_a_call_that_ends_or_blocks_its_process_is_one_failed_attempt() ->
     assert len(set(ended)) == len(ended)
 
 
+async def test_batches_run_in_parallel_processes() -> None:
+    options: Any = {"batch": Batch(size=1), "retry": Retry(attempts_max=1), "ordering": "none", "concurrency": 2}
+    assert await parked(lambda_function(lambda_handlers.together, topics="orders", **options), order(1), order(2)) == []
+    assert len(set(told())) == 2
+
+
 PARENT = """
 import asyncio, pathlib
 from sixfold.aws_lambda import invoke, lambda_function

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import itertools
 import random
 from collections import Counter
 from typing import Any
@@ -25,6 +26,7 @@ from sixfold import Context, Retry, TemporaryError, function
 from sixfold.bus import NewRecord, TopicPartition, TopicSpec
 from sixfold.bus.partitioner import partition_for
 from sixfold.testing import LIMITS, Harness, ManualClock
+from sixfold.worker.fetcher import Fetcher
 
 TWO = [TopicSpec(name="shop.orders", partitions=2)]
 FIRST = TopicPartition("shop.orders", 0)
@@ -136,3 +138,27 @@ async def test_a_blocked_function_does_not_block_the_fetches_of_others() -> None
     async with Harness(stuck, noting(handled), topics=ONE, limits=dataclasses.replace(LIMITS, drain_s=0.01)) as harness:
         await harness.publish(*orders(1_000))
         await eventually(lambda: len(handled) == 1_000, "the other function handled all")
+
+
+async def test_functions_take_turns_in_fetching(monkeypatch: pytest.MonkeyPatch) -> None:
+    log: list[tuple[str, str]] = []
+    fetch = Fetcher._fetch
+
+    async def noted(self: Fetcher, wait_s: float) -> bool:
+        more = await fetch(self, wait_s)
+        if more and not wait_s:
+            log.append(("fetched", self._function))
+        return more
+
+    async def handle(order: Order, ctx: Context) -> None:
+        log.append(("handled", ctx.function.name))
+
+    monkeypatch.setattr(Fetcher, "_fetch", noted)
+    async with Harness(*(function(on=Order, name=name)(handle) for name in "abc"), topics=ONE) as harness:
+        await deliver(harness, *orders(1_000))
+    assert log.count(("handled", "a")) == 1_000
+    steps = [step for step, _ in itertools.groupby(log)]
+    fetches = [at for at, (what, _) in enumerate(steps) if what == "fetched"]
+    assert len(fetches) > 3
+    for at, then in itertools.pairwise(fetches):
+        assert ("handled", steps[at][1]) in steps[at:then]

@@ -13,7 +13,7 @@ from tests.runtime.sample_events import StoredRows
 from sixfold.bus import Record, offset_metadata
 from sixfold.bus.base import TopicPartition
 from sixfold.state import deduplication
-from sixfold.state.deduplication import Deduplicator
+from sixfold.state.deduplication import Deduplicator, digest_of
 from sixfold.state.journal import RUN, SLOT_BYTES, Journal
 from sixfold.state.row_cache import Tables
 
@@ -167,6 +167,10 @@ async def test_the_number_of_remembered_events_has_a_limit(monkeypatch: pytest.M
         assert all(each.has(digest, 5_000) for digest in range(4_000, 5_000))
         assert not any(each.has(digest, 5_000) for digest in range(3_000))
     assert 1_000 <= sum(map(len, filter(None, rows.rows.values()))) // 8 <= 1_200
+
+
+def test_an_event_without_an_id_is_never_a_repetition() -> None:
+    assert digest_of(Record("t", 0, 1, 0, None, b"", [("ce_source", b"/a")])) is None
 
 
 PLACES = [TopicPartition("orders", 0), TopicPartition("orders", 1)]

@@ -214,6 +214,12 @@ async def test_sessions_agree_with_the_model(events: Any, gap_s: int) -> None:
     assert not [key for key, _ in await rows.items() if key.endswith(("/a", "/b"))]
 
 
+async def test_joined_sessions_are_merged_in_the_order_of_their_times() -> None:
+    spec = Session(name="w", gap_s=10, grace_s=60, initial="", add=operator.add, merge=operator.add)
+    events: Any = [("a", 15_000, "late "), ("a", 0, "early "), ("a", 8000, "joining"), ("z", 10**9, "")]
+    assert (await feed(spec, events))[0] == [Closed("a", 0, 25_000, "early late joining")]
+
+
 @example(events=[("a", 1000, 1), ("b", 2000, 2), ("a", 10_999, 4), ("a", 11_000, 8), ("a", 3000, 16)])
 @given(events=EVENTS)
 async def test_sliding_windows_agree_with_the_model(events: Any) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from unittest import mock
 
 import pytest
 from tests.support import buses, members, naming, waiting
@@ -123,6 +124,17 @@ async def test_an_error_of_a_listener_is_raised_by_fetch_or_subscribe(bus: Bus, 
 
     with pytest.raises(ValueError, match="own"):
         await asyncio.wait_for(use(), waiting.DEADLINE_S)
+
+
+async def test_an_error_in_on_revoked_is_raised_by_fetch_and_delays_no_rebalance(bus: Bus, names: naming.Names) -> None:
+    topic, group, broken = await make(bus, names("t"), 2), names("g"), mock.AsyncMock()
+    broken.on_revoked.side_effect = ValueError("the listener's own")
+    async with (
+        waiting.member(bus, group, [topic], 2, listener=broken, revoke_timeout_s=600) as one,
+        waiting.member(bus, group, [topic], 1),
+    ):
+        with pytest.raises(ValueError, match="own"):
+            await one.fetch(wait_s=5)
 
 
 async def test_a_partition_that_is_assigned_again_starts_at_its_committed_offset(bus: Bus, names: naming.Names) -> None:

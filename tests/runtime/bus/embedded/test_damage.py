@@ -10,6 +10,7 @@ import random
 import re
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import apsw
 import pytest
@@ -23,6 +24,7 @@ from sixfold.bus import embedded
 from sixfold.bus.base import (
     Bus,
     BusError,
+    BusUnavailableError,
     Cleanup,
     Consumer,
     DiskFullError,
@@ -115,6 +117,18 @@ async def test_damage_found_by_housekeeping_is_reported_to_all(folder: Path) -> 
         assert bus.owner
 
 
+async def test_a_read_error_of_the_disk_is_reported_as_damage(folder: Path) -> None:
+    disk, error = Disk("unreadable"), apsw.IOError("the disk does not answer")
+    error.extendedresult = apsw.SQLITE_IOERR_READ  # type: ignore[attr-defined]
+    async with open_bus(folder, disk) as bus, asyncio.timeout(ANSWER_S):
+        await bus.create_topics([TopicSpec(name="t", partitions=1)])
+        for _ in range(20):  # in all more than SQLite keeps in memory
+            await bus.publish([record()] * 20)
+        disk.content = mock.Mock(side_effect=error)  # type: ignore[method-assign]
+        with pytest.raises(BusError, match="is damaged"):
+            await everything(bus, "t", 400)
+
+
 def test_an_undecodable_batch_is_not_skipped() -> None:
     one = consumer.Buffer(PARTITION, 1, 0)
     good = record_batch.payload([record_batch.encode_record(NewRecord("t", b"good"), 1)])
@@ -170,6 +184,15 @@ async def test_a_full_disk_fails_calls_and_stores_nothing_of_them(small_disk: Pa
     async with EmbeddedBus(small_disk / "bus", clock=CLOCK) as bus:
         assert (await bus.offsets(PARTITION)).end == positions[0].offset + 1
         assert await bus.committed("g") == {PARTITION: 2}
+
+
+async def test_a_bus_opens_once_a_full_disk_has_space_again(small_disk: Path) -> None:
+    disks.fill(small_disk / "ballast")
+    with pytest.raises((DiskFullError, BusUnavailableError)):
+        await EmbeddedBus(small_disk / "bus", clock=CLOCK).__aenter__()
+    (small_disk / "ballast").unlink()
+    async with EmbeddedBus(small_disk / "bus", clock=CLOCK) as bus:
+        assert await bus.topics() == {}
 
 
 async def test_a_full_disk_does_not_fail_smaller_calls(small_disk: Path) -> None:

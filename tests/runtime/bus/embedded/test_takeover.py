@@ -229,7 +229,7 @@ async def again(client: connection.BrokerConnection, request: protocol.Write) ->
         client._sequence = link_next
 
 
-async def test_a_retry_of_a_stored_write_returns_the_same_offsets(
+async def test_a_retry_returns_the_offsets_of_a_stored_write_and_stores_a_lost_one(
     bus: EmbeddedBus, client: connection.BrokerConnection
 ) -> None:
     one, two = await ids(client)
@@ -240,6 +240,8 @@ async def test_a_retry_of_a_stored_write_returns_the_same_offsets(
     await client.write([batch(one, b"later")])
     assert await again(client, request) == first == [1, 0, 3]
     assert [(await bus.offsets(TopicPartition("t", number))).end for number in (0, 1)] == [6, 2]
+    request.sequence = 1000  # the owner has never seen it
+    assert await again(client, request) == [6, 2, 8]
 
 
 async def test_a_retry_does_not_undo_a_later_commit(bus: EmbeddedBus, client: connection.BrokerConnection) -> None:

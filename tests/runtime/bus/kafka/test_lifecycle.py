@@ -14,7 +14,7 @@ import pytest
 
 from sixfold import clock as clocks
 from sixfold.bus.base import FencedError, Record, TopicPartition
-from sixfold.bus.kafka import admin, connection, consumer, offsets
+from sixfold.bus.kafka import admin, connection, consumer, offsets, rebalance
 from sixfold.bus.kafka import producer as producers
 from sixfold.bus.kafka.bus import KafkaBus
 from sixfold.bus.kafka.client_thread import ClientThread, ThreadedConsumer, _ThreadedListener
@@ -69,6 +69,18 @@ async def test_a_client_that_does_not_close_is_abandoned(
     assert stuck.cancelled >= connection.CANCELS
     stuck.connection.close.assert_called()
     assert "abandoned" in caplog.text
+
+
+async def test_a_takeover_that_hangs_does_not_block_closing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rebalance, "LEAVE_S", 0.01)
+    monkeypatch.setattr(connection, "CANCEL_S", 0.01)
+    member: Any = KafkaBus("127.0.0.1:1", data_dir=tmp_path, clock=clocks.SystemClock()).assign([ORDERS])
+    stuck = Stuck()
+    member._members._taking = asyncio.create_task(stuck.stop())
+    ended, _ = await asyncio.wait({asyncio.create_task(member.__aexit__(None, None, None))}, timeout=5)
+    stuck.over.set()
+    assert [each.result() for each in ended] == [None]
+    assert stuck.cancelled
 
 
 async def test_a_cancelled_close_completes() -> None:

@@ -12,7 +12,7 @@ from hypothesis import given, settings, strategies
 
 from sixfold.bus.base import BusUnavailableError
 from sixfold.bus.kafka.state import store as kafka_copies
-from sixfold.bus.kafka.state.store import FOLDER, Copy, StateStore
+from sixfold.bus.kafka.state.store import FOLDER, WRITE_S, Copy, StateStore
 from sixfold.testing import ManualClock
 
 COPY = Copy(b"id", 7, 1)
@@ -50,6 +50,18 @@ def test_each_member_has_its_own_file_and_reuses_abandoned_ones(tmp_path: Path) 
     one.close()
     with contextlib.closing(StateStore(tmp_path, "group.", CLOCK)) as three, contextlib.closing(two):
         assert three.part("topic", 0).get(b"k") == b"one"
+
+
+def test_a_full_file_reports_its_loss_and_keeps_rows_and_position_together(tmp_path: Path) -> None:
+    clock = ManualClock(0)
+    with contextlib.closing(StateStore(tmp_path, "group.", clock, bytes_max=256 * 1024)) as copies:
+        clock.advance(WRITE_S)
+        copies.store("topic", 0, COPY, {b"k": b"written"}, {})
+        copies.store("topic", 0, Copy(b"id", 8, 1), {b"k": b"recent"}, {})
+        clock.advance(WRITE_S)
+        with pytest.raises(BusUnavailableError, match="If the disk is full, free space"):
+            copies.store("topic", 1, COPY, {b"%d" % number: bytes(1000) for number in range(1000)}, {})
+        assert (copies.losses, rows(copies), copies.find("topic", 0)) == (1, [(b"k", b"written")], COPY)
 
 
 @pytest.mark.parametrize(("limit", "most"), [("WAITING_ROWS", 10), ("WAITING_BYTES", 1_100_000)])
