@@ -16,6 +16,7 @@ from sixfold import bus, capability
 from sixfold.files import credentials, system_file
 from sixfold.supervisor import formats, listener
 from sixfold_functions import sandbox
+from sixfold_functions.backup import settings as backup
 from sixfold_functions.git.storage import command
 from sixfold_functions.root_key import root_key
 
@@ -120,6 +121,11 @@ def sealed(sixfold: Sixfold) -> None:
     sixfold.good("kms", "seal")
 
 
+def failing_backup(sixfold: Sixfold) -> None:
+    backup.write(sixfold.data_dir, backup.Settings(url=(sixfold.data_dir.parent / "store").as_uri(), started_ms=0))
+    backup.write_status(sixfold.data_dir, backup.Status(problem="the store is full"))
+
+
 CASES = [
     (open_token, "data-folder", "fault", "lets other users read it", "chmod 600"),
     (unfinished_restore, "data-folder", "fault", "has not finished", "sixfold restore"),
@@ -133,6 +139,7 @@ CASES = [
     (lost_root_key, "root-key", "fault", "is missing", "restore it"),
     (no_passphrase, "root-key", "warning", "no secret that opens it", "sixfold kms unseal"),
     (sealed, "root-key", "fault", "has sealed the system", "sixfold kms unseal"),
+    (failing_backup, "backup", "fault", "the backup fails: the store is full", "sixfold backup status"),
 ]
 
 

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
+import os
+import tracemalloc
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +16,7 @@ from tests.runtime.cli.commands import ORDER, Sixfold
 from tests.support import buses
 
 from sixfold import bus
-from sixfold.cli import output, publish
+from sixfold.cli import main, output, publish
 from sixfold.files import system_file
 from sixfold.worker import dead_letters
 
@@ -266,6 +269,41 @@ def test_old_and_new_versions_of_an_application_read_each_others_events(
     sixfold.good(*app, "record", "--topic", "order.placed", "--out", capture)
     outcome = sixfold.run(*app, "replay", capture, "accept", "--expect", f"{capture}.json", "--update")
     assert outcome.returncode == 0, outcome.stderr
+
+
+def peak_bytes(sixfold: Sixfold, *words: str) -> int:
+    """Highest memory use of a command."""
+    with Path(os.devnull).open("w") as nowhere, contextlib.redirect_stdout(nowhere):
+        tracemalloc.start(1)
+        try:
+            with pytest.raises(SystemExit) as end:
+                main.main(["--data-dir", str(sixfold.data_dir), "--app", str(sixfold.app), *words])
+            peak = tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+    assert not end.value.code
+    return peak
+
+
+@pytest.mark.parametrize("source", ["--file", "--count", "dlq"])
+def test_memory_does_not_grow_with_the_number_of_events(
+    sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch, source: str
+) -> None:
+    file = sixfold.app.with_name("orders.ndjson")
+    topic = bus.TopicSpec(name="accept.dlq", partitions=1)
+
+    def words(count: int) -> list[str]:
+        if source == "dlq":
+            sixfold.make(topic, records=[bus.NewRecord(topic.name, bytes(500))] * count)
+            return ["dlq", "list", "--json"]
+        file.write_text(f"{ORDER}\n" * count)
+        given = ["--file", str(file)] if source == "--file" else ["--data", ORDER, "--count", str(count)]
+        return ["publish", "order.placed", "--json", *given]
+
+    monkeypatch.setattr(publish, "CHECKED_EVENTS_MAX", 1_000)
+    peak_bytes(sixfold, *words(1_000))  # what is imported and cached once
+    some, many = peak_bytes(sixfold, *words(3_000)), peak_bytes(sixfold, *words(9_000))
+    assert many - some < 3_000_000, f"{some:,} and {many:,} bytes"
 
 
 def test_a_long_list_of_dead_letters_is_complete(sixfold: Sixfold, app: list[str]) -> None:

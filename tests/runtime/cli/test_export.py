@@ -179,11 +179,23 @@ class Odd(Event, type="odd/type ~1", topic="odd"):
     name: str
 
 
-def test_an_asyncapi_document_with_brokers_registry_patterns_and_lambda_functions_is_valid() -> None:
+def validate(document: Any) -> None:
+    """Against the official schema. Each reference must lead somewhere."""
     try:
         folder = npm.package("@asyncapi/specs", "6.11.1")
     except npm.NoPackageError as error:
         missing(str(error))
+    jsonschema.Draft7Validator(json.loads((folder / "schemas/3.0.0-without-$id.json").read_text())).validate(document)
+    assert all(resolve(document, each) for each in references(document))
+
+
+def test_the_asyncapi_document_of_all_installed_functions_is_valid(sixfold: Sixfold) -> None:
+    document = sixfold.json("asyncapi")
+    assert len(references(document)) > 50
+    validate(document)
+
+
+def test_an_asyncapi_document_with_brokers_registry_patterns_and_lambda_functions_is_valid() -> None:
     declared = [
         function(on=Odd, name="odd/one", emits=[GitPushed])(handler),
         function(on=Odd, name="wide", topics="eu.*")(handler),
@@ -192,8 +204,7 @@ def test_an_asyncapi_document_with_brokers_registry_patterns_and_lambda_function
     topics = [TopicSpec(name=name, retention_ms=None, replication=3) for name in ("odd", "eu.a", "us.a", "eu.a.dlq")]
     registry = RegistrySettings(urls=("https://registry",), identifier=Identifier.HEADER, subjects=Strategy.RECORD)
     document = asyncapi.document(declared, topics, title="t", version="1", brokers=["a:1", "b:2"], registry=registry)
-    jsonschema.Draft7Validator(json.loads((folder / "schemas/3.0.0-without-$id.json").read_text())).validate(document)
-    assert all(resolve(document, each) for each in references(document))
+    validate(document)
     messages = {name: len(each["messages"]) for name, each in document["channels"].items()}
     assert messages == {"odd": 1, "git.pushed": 1, "eu.a": 1, "plain": 0}
     assert "messages" not in document["operations"]["raw.receive.odd"], "then it is all messages of the channel"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
 import os
 import shlex
@@ -17,7 +18,7 @@ from rich.table import Table
 from tests.runtime.cli.commands import Sixfold, until
 from tests.support import disks
 
-from sixfold import capability
+from sixfold import bus, capability
 from sixfold.cli import base, main, output
 from sixfold.files import system_file
 
@@ -41,10 +42,28 @@ SLOW = {
 """Modules that take long to import, each with its use."""
 
 
-@pytest.mark.parametrize(("command", "used"), [("--help", {"pygments"}), ("up --dry-run", set())])
-def test_a_command_imports_only_what_it_uses(tmp_path: Path, command: str, used: set[str]) -> None:
+@pytest.mark.parametrize(
+    ("command", "used"),
+    [
+        ("--help", {"pygments"}),
+        ("up --dry-run", set()),
+        ("topics list", set()),
+        ("functions", set()),
+        ("deploy list", {"fastavro"}),
+        ("kms status", {"fastavro", "cryptography"}),
+    ],
+)
+async def test_a_command_imports_only_what_it_uses(tmp_path: Path, command: str, used: set[str]) -> None:
     program = "import sys, sixfold.cli.main\ntry: sixfold.cli.main.main(sys.argv[1:])\nfinally: print(*sys.modules)"
-    said = subprocess.check_output([sys.executable, "-c", program, "--data-dir", tmp_path, *command.split()], text=True)
+    words, known = (
+        [sys.executable, "-c", program, "--data-dir", str(tmp_path), *command.split()],
+        capability.installed(),
+    )
+    async with bus.open_bus(data_dir=tmp_path) as opened:  # this process stands in for a running system
+        await opened.create_topics(known.topics)
+        system = system_file.System(pid=os.getpid(), bus_url="embedded:", gateway_url="", functions=known.declared)
+        system_file.write(tmp_path, system)
+        said = await asyncio.to_thread(lambda: subprocess.check_output(words, text=True))
     assert {*said.splitlines()[-1].split()} & {*SLOW} <= used
 
 

@@ -164,6 +164,24 @@ def test_workers_share_partitions_and_restart_after_a_crash(sixfold: Sixfold, ap
     assert said.count("state=stopped") == said.count("action=ended") == 2
 
 
+def test_reload_runs_an_edited_function_and_survives_broken_edits(sixfold: Sixfold, app: list[str]) -> None:
+    sixfold.good(*app, "publish", "order.placed", "--data", ORDER)  # from now on this process knows the event types
+    process = sixfold.start("run", "--reload", str(sixfold.app))
+    until(process, "ready")
+    assert accepted(sixfold, 1) == ["o-1"]
+    sixfold.app.write_text(ORDERS + "\ndef broken(:\n")
+    assert "SyntaxError" in until(process, "the running version continues")
+    sixfold.good(*app, "publish", "order.placed", "--data", ORDER)
+    assert accepted(sixfold, 2) == ["o-1", "o-1"]
+    sixfold.app.write_text(ORDERS + "\nraise RuntimeError('at the start')\n")
+    assert "at the start" in until(process, "waiting for a change")
+    sixfold.app.write_text(ORDERS.replace("order_id=order.order_id", "order_id=order.order_id + '!'"))
+    until(process, "ready")
+    sixfold.good(*app, "publish", "order.placed", "--data", ORDER)
+    assert accepted(sixfold, 3) == ["o-1", "o-1", "o-1!"]
+    assert "action=ended" in end(process)
+
+
 async def test_reload_restarts_once_for_quick_edits_of_a_source_file(tmp_path: Path) -> None:
     source, starts = tmp_path / "orders.py", tmp_path / "starts"
     source.write_text("number = 1")

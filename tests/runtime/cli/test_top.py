@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import fcntl
 import io
+import pty
+import select
+import subprocess
+import termios
 
 import pytest
 from rich.console import Console
@@ -22,6 +27,33 @@ def test_functions_that_run_alone_are_shown_without_a_gateway(sixfold: Sixfold, 
         assert (listed["name"], listed["running"]["status"], listed["running"]["lag"]) == ("accept", "ok", 0)
         assert "accept" in sixfold.good("functions")
         assert {row["name"]: row["lag"] for row in sixfold.json("topics")}["order.placed"] == {"accept": 0}
+
+
+def test_live_top_is_redrawn_until_a_key_ends_it_and_restores_the_terminal(sixfold: Sixfold) -> None:
+    with running(sixfold, "run", str(sixfold.app), ready="assigned"):
+        for key in (b"q", b"\x03"):
+            ours, theirs = pty.openpty()
+            with open(ours, "r+b", buffering=0) as screen, open(theirs, "r+b", buffering=0) as terminal:
+                termios.tcsetwinsize(terminal, (40, 240))
+                before, shown = termios.tcgetattr(terminal), b""
+                top = subprocess.Popen(
+                    [*sixfold.command, "top", "--interval", "0.2"],
+                    stdin=terminal,
+                    stdout=terminal,
+                    env={**sixfold.environment, "TERM": "xterm"},
+                    text=True,
+                    start_new_session=True,
+                    preexec_fn=lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0),
+                )
+                sixfold.started.append(top)
+                typed = 0
+                while top.poll() is None:
+                    if select.select([screen], [], [], 0.1)[0]:
+                        shown += screen.read(65536)
+                    if not typed and shown.count(b"accept") >= 3:
+                        typed = screen.write(key)
+                assert (typed, top.returncode) == (1, 0), shown[-500:]
+                assert termios.tcgetattr(terminal) == before
 
 
 @pytest.mark.parametrize("width", [80, 240])

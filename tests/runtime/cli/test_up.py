@@ -84,6 +84,11 @@ def test_the_system_runs_all_processes_once(system: Sixfold) -> None:
     assert "sixfold down" in second.stderr
 
 
+def test_the_doctor_finds_nothing_in_a_healthy_system(system: Sixfold) -> None:
+    results = [each for each in system.json("doctor") if each["check"] not in {"disk", "sandbox"}]  # of the machine
+    assert {each["status"] for each in results} == {"ok"}, results
+
+
 def test_other_users_of_the_machine_reach_no_file_and_no_socket(system: Sixfold) -> None:
     """Where the data folder was there before and is open, too; they may know where the gateway is and what runs."""
     system.good("git", "create", "web")
@@ -149,6 +154,15 @@ def test_a_killed_process_is_restarted(system: Sixfold) -> None:
     log = (system.data_dir / "logs" / "supervisor.log").read_text()
     assert "process_restarts" in log
     assert "killed by SIGKILL" in log
+
+
+def test_the_doctor_finds_a_process_that_crashes_at_each_start(system: Sixfold) -> None:
+    system.good("stop", "volume.storage.a1")
+    copy = system.data_dir / "volume" / "default" / "a1"
+    copy.rename(copy.with_name("moved"))
+    copy.touch()
+    system.run("start", "volume.storage.a1")
+    eventually(lambda: re.search(r"a1 has ended unexpectedly.*a1\.log", diagnosis(system), re.DOTALL), "it is found")
 
 
 def test_the_system_restarts_after_its_supervisor_was_killed_and_stops_completely(system: Sixfold) -> None:
@@ -236,9 +250,20 @@ def test_gateways_that_share_a_port_create_a_user_once_and_replace_each_other(si
         assert {each["Plaintext"] for each in opened} == {b"secret"}
         for name in ("alice", "bob", "carol"):
             assert collections.Counter(pool.map(make, people, [name] * 12)) == {"made": 1, "EntityAlreadyExists": 11}
-    counter = r'requests_total\{method="POST",status="200",process="gateway\.\d"'
-    with client(sixfold) as asking:
-        eventually(lambda: len(re.findall(counter, asking.get("/metrics").text)) == 2, "each had a part in it")
+    totals = []
+
+    def all_counted() -> bool:
+        with client(sixfold) as asking:  # a new connection, so either gateway answers
+            counts = re.findall(r'requests_total\{method="POST",status="200",.*\} (\d+)', asking.get("/metrics").text)
+        totals.append(sum(map(int, counts)))
+        return len(counts) == 2 and totals.count(1 + 12 + 12 + 3) >= 6
+
+    eventually(all_counted, "each had a part in it, and reports the counts of both")
+    assert totals == sorted(totals), "counters never decrease"
+    os.kill(recorded(sixfold).processes["gateway.2"], signal.SIGKILL)
+    eventually(
+        lambda: [processes(sixfold)["gateway.2"][n] for n in ("state", "restarts")] == ["running", 1], "it is back"
+    )
     sixfold.good("stop", "gateway.1")
     for _ in range(10):
         assert health(sixfold)["processes"]["gateway.2"] == "running"

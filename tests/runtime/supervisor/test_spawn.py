@@ -169,6 +169,15 @@ async def test_without_a_fork_server_processes_are_executed(place: Place) -> Non
     assert "No module named 'no'" in log.read_text()
 
 
+async def test_the_fork_server_has_one_thread_and_no_open_files(place: Place) -> None:
+    await (await place.spawn()).wait()
+    assert place.forking._server is not None
+    server, log = Path(f"/proc/{place.forking._server.pid}"), str(place.folder / "logs" / "forkserver.log")
+    assert len(list((server / "task").iterdir())) == 1
+    opened = [str(each.readlink()).partition(":[")[0] for each in (server / "fd").iterdir()]
+    assert sorted(opened) == sorted(["/dev/null", log, log, "socket"])
+
+
 async def test_orphans_of_a_process_are_not_adopted_by_the_supervisor(place: Place) -> None:
     started = await place.spawn(command=("/bin/sh", "-c", "sleep 20 & echo $! >&2; exit 4"))
     assert await started.wait() == 4

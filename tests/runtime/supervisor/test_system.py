@@ -64,6 +64,7 @@ def test_the_plan_has_a_process_for_each_instance(
     assert [spec.name for spec in specs] == names.split()
     assert [spec.name for spec in specs if spec.listens] == [name for name in names.split() if "gateway" in name]
     assert [spec.name for spec in specs if spec.stage] == [name for name in names.split() if "deploy" in name]
+    assert not [spec for spec in specs if spec.stage and "--bus" in spec.command], "an agent gets no way to the bus"
 
 
 def test_a_capability_is_selected_with_what_it_and_the_users_functions_need() -> None:
