@@ -21,7 +21,7 @@ from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
 from sixfold.testing import ManualClock
 from sixfold_events.types.iam import IamCallRecorded
-from sixfold_functions.iam import api_call
+from sixfold_functions.iam import admin, api_call, development_issuer
 from sixfold_functions.iam.capability import capability as identity_capability
 from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts.service import Sts
@@ -111,6 +111,15 @@ async def test_an_operators_session_that_a_sealed_root_key_refuses_is_recorded(t
         [found] = await calls(process)
     assert (found.action, found.principal, found.error_code) == ("GetSessionToken", "operator", "ServiceUnavailable")
     assert not found.access_key_id
+
+
+async def test_registering_an_issuer_is_recorded(tmp_path: Path) -> None:
+    issuer = development_issuer.url_of("local")
+    async with process_on(tmp_path) as process:
+        jwks = development_issuer.create(tmp_path, "local")
+        await admin.register_issuer(process, issuer, audiences=["sixfold"], jwks=jwks)
+        found = [(each.service, each.action, each.principal) for each in await calls(process)]
+    assert found == [("iam", "CreateOpenIDConnectProvider", "operator")]
 
 
 async def test_a_call_that_ends_in_a_fault_is_recorded(tmp_path: Path) -> None:

@@ -93,6 +93,17 @@ async def test_no_policy_allows_more_than_the_boundary(system: System) -> None:
     await call(iam.delete_policy, PolicyArn=limit)
 
 
+async def test_a_simulation_finds_an_explicit_deny_in_the_context_that_it_is_given(system: System) -> None:
+    deny = {**KEYS, "Effect": "Deny", "Condition": {"StringEquals": {"aws:RequestTag/team": "risk"}}}
+    await principals.user(system, "alice", KEYS, deny)
+    iam = await principals.operator(system)
+    asked = {"PolicySourceArn": f"{principals.ACCOUNT}:user/alice", "ActionNames": ["kms:Decrypt"]}
+    entry = {"ContextKeyName": "aws:RequestTag/team", "ContextKeyValues": ["risk"], "ContextKeyType": "string"}
+    for entries, decision in (([], "allowed"), ([entry], "explicitDeny")):
+        [found] = (await call(iam.simulate_principal_policy, **asked, ContextEntries=entries))["EvaluationResults"]
+        assert found["EvalDecision"] == decision
+
+
 async def test_a_keys_policy_reaches_a_user_past_its_boundary_and_no_role(system: System) -> None:
     iam = await principals.operator(system)
     limit = await managed(system, "limit", LOOKING)

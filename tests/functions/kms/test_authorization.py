@@ -9,7 +9,9 @@ import pytest
 from tests.functions.kms.test_import_material import MATERIAL, sent
 from tests.functions.kms.test_operations import ALLOWED, DENIED, ROLE, SILENT, Kms, caller, policy, statement
 
+from sixfold_functions.kms import authorization
 from sixfold_functions.kms.operations import keys
+from sixfold_functions.policy import condition_keys
 
 WHO = caller("r", ALLOWED)
 GRANT: dict[str, Any] = {"GranteePrincipal": f"{ROLE}/other", "Operations": ["Decrypt", "Encrypt"]}
@@ -45,16 +47,27 @@ def test_a_denial_holds_for_what_a_call_brings_and_for_what_it_leaves_out(
     kms(operation, WHO, **{**given, **let})
 
 
-@pytest.mark.parametrize(
-    "condition",
-    [{"StringEquals": {"kms:KeySpec": "SYMMETRIC_DEFAULT"}}, {"Bool": {"kms:GrantIsForAWSResource": "true"}}],
-)
-def test_a_condition_that_does_not_fit_the_key_or_the_caller_allows_nothing(condition: dict[str, Any]) -> None:
-    """AWS's console writes the second one into key policies."""
+def test_a_permission_to_grant_for_aws_resources_lets_nobody_grant_directly() -> None:
+    """AWS's console writes it into key policies."""
+    kms, condition = Kms(), {"Bool": {"kms:GrantIsForAWSResource": "true"}}
+    key = kms.key(Policy=policy(statement("Allow", f"{ROLE}/r", Condition=condition)))
+    assert kms.refused("CreateGrant", caller("r", SILENT), KeyId=key, **GRANT) == "AccessDeniedException"
+
+
+def test_a_key_is_known_by_its_kind() -> None:
     kms = Kms()
-    key = kms.key(Policy=policy(statement("Allow", f"{ROLE}/r", Condition=condition)), **SIGNING)
-    given = {**GRANT, "KeyId": key, "Operations": ["Sign"]}
-    assert kms.refused("CreateGrant", caller("r", SILENT), **given) == "AccessDeniedException"
+    deny = statement("Deny", f"{ROLE}/r", Condition={"StringNotEquals": {"kms:KeySpec": "SYMMETRIC_DEFAULT"}})
+    key, other = kms.key(Policy=policy(deny)), kms.key(Policy=policy(deny), **SIGNING)
+    kms("DescribeKey", WHO, KeyId=key)
+    assert kms.refused("DescribeKey", WHO, KeyId=other) == "AccessDeniedException"
+
+
+def test_every_key_that_a_policy_may_ask_for_is_in_some_call() -> None:
+    given = {f"kms:{name}" for each in authorization.OF_REQUEST.values() for name in each}
+    given |= set(authorization.of_kind("", "", "", "PRIMARY"))
+    elsewhere = {"CallerAccount", "EncryptionContextKeys", "RequestAlias", "ResourceAliases", "ViaService"}
+    known = {name for name in condition_keys.NAMES if name.startswith("kms:")}
+    assert known == given | {f"kms:{name}" for name in elsewhere}
 
 
 def test_a_ciphertext_may_be_kept_with_its_key() -> None:

@@ -343,7 +343,7 @@ def test_a_dry_run_may_ask_for_permission_alone_without_any_ciphertext() -> None
     assert kms.refused("Decrypt", KeyId=key, **dry) == "DisabledException"
 
 
-def test_a_grant_to_encapsulate_does_not_let_its_holder_decapsulate() -> None:
+def test_decapsulating_needs_its_own_permission_and_an_enabled_key() -> None:
     kms, who = Kms(), caller("r", SILENT)
     key = kms.key(KeySpec="ML_KEM_1024", KeyUsage="ENCAPSULATE_DECAPSULATE")
     named: dict[str, Any] = {"KeyId": key, "EncapsulationAlgorithm": "ML_KEM"}
@@ -354,12 +354,17 @@ def test_a_grant_to_encapsulate_does_not_let_its_holder_decapsulate() -> None:
     assert kms.refused("Decapsulate", who, **given) == "AccessDeniedException"
     assert kms("Decapsulate", **given)["SharedSecret"] == made["SharedSecret"]
     assert kms.refused("Decapsulate", **named, SharedSecretCiphertextBlob=b"short") == "InvalidCiphertextException"
+    kms("DisableKey", KeyId=key)
+    assert kms.refused("Decapsulate", **given) == "DisabledException"
 
 
 @pytest.mark.parametrize(
     ("spec", "algorithm"),
     [
         ("RSA_2048", "RSASSA_PKCS1_V1_5_SHA_512"),
+        ("RSA_2048", "RSASSA_PSS_SHA_256"),
+        ("ECC_NIST_P256", "ECDSA_SHA_256"),
+        ("ECC_NIST_P521", "ECDSA_SHA_512"),
         ("ECC_SECG_P256K1", "ECDSA_SHA_256"),
         ("ECC_NIST_EDWARDS25519", "ED25519_SHA_512"),
         ("ML_DSA_65", "ML_DSA_SHAKE_256"),

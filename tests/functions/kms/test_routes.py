@@ -38,9 +38,10 @@ async def test_every_call_is_in_the_trail_without_what_it_was_about(system: Syst
     assert sealed["CiphertextBlob"] not in everything
 
 
-async def test_a_key_pair_comes_with_its_private_half_encrypted(system: System) -> None:
-    kms, key = await operator(system, "local"), await system.key()
-    pair = await kms("generate_data_key_pair", KeyId=key, KeyPairSpec="ECC_NIST_P256", EncryptionContext=CONTEXT)
+@pytest.mark.parametrize("spec", ["RSA_2048", "ECC_NIST_P256"])
+async def test_a_key_pair_comes_with_its_private_half_encrypted(system: System, spec: str) -> None:
+    kms, key = await operator(system, "local"), await system.key(f"alias/{spec}")
+    pair = await kms("generate_data_key_pair", KeyId=key, KeyPairSpec=spec, EncryptionContext=CONTEXT)
     opened = await kms("decrypt", CiphertextBlob=pair["PrivateKeyCiphertextBlob"], EncryptionContext=CONTEXT)
     assert opened["Plaintext"] == pair["PrivateKeyPlaintext"]
 

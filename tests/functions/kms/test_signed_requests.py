@@ -65,6 +65,13 @@ def refused(asked: KeyRequested, who: authorization.Caller | None = None) -> str
     return caught.value.code
 
 
+def test_decrypt_may_name_the_key_of_its_ciphertext_and_no_other() -> None:
+    for named in (KEY.key_id, key_store.key_arn(KEY), "alias/a", key_store.ARN_PREFIX + "alias/a"):
+        found = KMS("Decrypt", **BLOB, KeyId=named, EncryptionContext=CONTEXT)
+        assert found["Plaintext"] == signed_requests.unseal(SEALED, RECIPIENT, ISSUED_BY)
+    assert refused(request("Decrypt", {**BLOB, "KeyId": KMS.key()})) == "IncorrectKeyException"
+
+
 def test_one_flipped_bit_of_the_blob_is_refused() -> None:
     blob = ISSUED.result["CiphertextBlob"]
     for bit in range(len(blob) * 8):

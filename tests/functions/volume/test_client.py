@@ -342,6 +342,15 @@ async def test_a_replica_leaves_a_partition_that_falls_silent(volume: InsideVolu
         assert applied.records == [b"heard", b"not heard", b"heard again"]
 
 
+async def test_a_replica_begins_in_another_zone_if_its_own_is_down(volume: InsideVolume) -> None:
+    await volume.append_each([b"one"])
+    await volume.stop("a1", "a2")
+    async with volume.writer(), following(volume, zone="a") as (replica, applied):
+        assert replica.copy == "b1"
+        await replica.reached(1)
+        assert applied.records == [b"one"]
+
+
 async def test_what_apply_raises_ends_the_replica_and_whoever_waits_learns_it(volume: InsideVolume) -> None:
     async def refuse(point: ConsistencyPoint) -> None:
         raise ArithmeticError(f"LSN {point.last_lsn}")

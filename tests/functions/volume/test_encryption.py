@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator
 from copy import deepcopy
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -37,9 +38,10 @@ from tests.support.waiting import eventually
 from sixfold import errors
 from sixfold.files import system_file
 from sixfold_events.types.volume import VolumeKeysReplied
+from sixfold_functions.kms.client import KmsError, NoAnswerError
 from sixfold_functions.volume import services, topics
 from sixfold_functions.volume.disk import LogDamagedError
-from sixfold_functions.volume.encryption import file_cipher, key_provider, keyring
+from sixfold_functions.volume.encryption import file_cipher, key_provider, keyring, kms_session
 from sixfold_functions.volume.encryption import settings as encryption_settings
 from sixfold_functions.volume.encryption.file_cipher import DataKey, FileCipher
 from sixfold_functions.volume.encryption.keyring import KeyMissingError, Keyring, KeyWrongError
@@ -422,6 +424,17 @@ async def test_a_copy_waits_for_the_key_service_says_so_and_can_be_stopped(kms: 
     assert (volume.folder("a2").exists(), starting.done()) == (False, False)
     system_file.write(kms.data_dir, system_file.System(pid=1, bus_url="embedded:", gateway_url=kms.url))
     await starting
+    assert [use.current for use in (await keys(volume, "a1")).keys] == [True]
+
+
+async def test_a_copy_asks_again_while_the_key_service_does_not_respond(
+    kms: System, volume: InsideVolume, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The gateway answers with HTTP 503 while the root key is sealed."""
+    failures = [NoAnswerError("no reply"), KmsError("HTTP 503", "sealed"), KmsError("KMSInternalException", "")]
+    monkeypatch.setattr(kms_session, "_session", mock.AsyncMock(side_effect=[*failures, await kms.operator()]))
+    monkeypatch.setattr(key_provider, "RETRY_S", 0.0)
+    await volume.start("a1")
     assert [use.current for use in (await keys(volume, "a1")).keys] == [True]
 
 

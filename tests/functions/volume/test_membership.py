@@ -28,7 +28,7 @@ from sixfold_functions.volume.protocol.acceptor import Acceptor
 from sixfold_functions.volume.protocol.membership import FIRST, Membership, MembershipError, event_of, of_event
 from sixfold_functions.volume.protocol.quorum import FOUR_OF_SIX, Power, Quorum, Sets
 from sixfold_functions.volume.protocol.recovery import Recovery, State
-from sixfold_functions.volume.protocol.tracker import QuorumTracker, following
+from sixfold_functions.volume.protocol.tracker import OTHERS_TOLD_MAX, MembershipNotifier, QuorumTracker, following
 
 pytestmark = pytest.mark.timeout(400)
 COPIES = placement.COPIES
@@ -102,6 +102,25 @@ def test_quorums_of_memberships_that_may_be_in_use_together_meet(history: list[M
                 assert all(read & write for write in writes)
 
 
+@given(histories(), st.data())
+@settings(max_examples=40)
+def test_a_writer_with_an_old_membership_learns_the_newest(history: list[Membership], data: st.DataObject) -> None:
+    """A read quorum of it holds a later word, unless it is the newest that is settled."""
+    newest = data.draw(st.sampled_from([each for each in history if each.settled]))
+    known = data.draw(st.sampled_from(history[: history.index(newest) + 1]))
+    stored = dict.fromkeys((place.copy for place in newest.places), 0)
+    for each in history[: history.index(newest) + 1]:
+        if not each.settled:  # it was settled when just a write quorum of each set had stored it
+            for copy in data.draw(st.sampled_from(quorums(each.counting, FOUR_OF_SIX.write))):
+                stored[copy] = each.version
+    versions = {each.version: each for each in history if not each.settled} | {0: FIRST}
+    while known.version < newest.version:
+        heard = data.draw(st.sampled_from(quorums(known.counting, FOUR_OF_SIX.read)))
+        later = max(stored[copy] for copy in heard)
+        assert later > known.version
+        known = versions[later]
+
+
 def having(told: Membership, copy: str, lsn: int, **said: object) -> VolumeNodeAcknowledged:
     word = ack(copy, lsn, epoch=E1, **said)  # type: ignore[arg-type]
     return msgspec.structs.replace(
@@ -146,6 +165,36 @@ def test_the_second_step_comes_once_the_new_copy_counts() -> None:
         tracker.on_ack(having(done, copy, 20, sequence=9))
     assert tracker.durable_lsn == 9
     assert "a2" not in tracker.copies
+
+
+def test_copies_are_told_until_they_have_the_word() -> None:
+    telling, joint = MembershipNotifier(retry_s=1.0), FIRST.replacing("a2").of_epoch(E1)
+    tracker = QuorumTracker(epoch=E1)
+    for copy in ("a1", "b1"):
+        tracker.on_ack(ack(copy, 9))
+    assert telling.due(tracker, 0.0) == []
+    tracker.use(joint)
+    assert telling.due(tracker, 0.0) == ["a1", "b1"]
+    assert telling.due(tracker, 0.5) == []
+    tracker.on_ack(having(joint, "a1", 9, sequence=2))
+    assert telling.due(tracker, 1.5) == []
+    assert telling.due(tracker, 2.5) == ["b1"]
+    assert telling.due(tracker, 4.5) == [], "it says nothing any more"
+    tracker.on_ack(ack("b1", 10, sequence=2))
+    assert telling.due(tracker, 4.6) == ["b1"]
+    tracker.use(joint.settle())
+    assert telling.due(tracker, 4.7) == ["a1", "b1"]
+
+
+def test_a_removed_copy_is_told_some_times_and_again_once_it_speaks() -> None:
+    telling, done = MembershipNotifier(), FIRST.replacing("a2").settle().replaced().settle().of_epoch(E1)
+    tracker = QuorumTracker(epoch=E1, membership=done)
+    for copy in ("a2", "a4"):
+        telling.on_other(ack(copy, 9))
+    told = [telling.due(tracker, 100.0 * hour) for hour in range(20)]
+    assert told == [["a2"]] * OTHERS_TOLD_MAX + [[]] * (20 - OTHERS_TOLD_MAX)
+    telling.on_other(ack("a2", 9, incarnation=2))
+    assert telling.due(tracker, 3000.0) == ["a2"]
 
 
 def reported(recovery: Recovery, copy: str, told: Membership = FIRST) -> None:

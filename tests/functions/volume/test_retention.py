@@ -10,6 +10,8 @@ from typing import Any
 
 import msgspec
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 from tests.functions.volume import in_process_cluster, simulated_nodes
 from tests.functions.volume.backup import sample_backups
 from tests.functions.volume.in_process_cluster import InsideVolume
@@ -55,6 +57,36 @@ def test_a_reader_that_is_silent_is_dropped_and_comes_too_late_afterwards() -> N
     assert not points.hold_here("late", 59)
     points.release("report")
     assert points.low_water(100, 10.4) == (100, [])
+
+
+STEPS = st.tuples(
+    st.sampled_from(["hold", "here", "release", "look"]), st.sampled_from("abc"), st.integers(0, 30), st.floats(0, 8)
+)
+
+
+@given(st.lists(STEPS, max_size=60))
+def test_the_low_water_mark_never_decreases_or_passes_a_reader(steps: list[tuple[str, str, int, float]]) -> None:
+    points, now, durable, mark = ReadPoints(10.0), 0.0, 0, 0
+    points.low_water(durable, now)
+    alive: dict[str, tuple[int, float]] = {}  # each reader's LSN, and when it was last heard
+    for what, reader, written, passed_s in steps:
+        lsn, heard = alive.get(reader, (durable, now))
+        now, durable = now + passed_s, durable + written
+        if what == "hold":
+            if points.hold(reader, lsn, now):
+                alive[reader] = lsn, now
+            else:
+                assert now - heard > 10.0, "a reader that is alive is never refused"
+        elif what == "here" and points.hold_here(reader, durable):
+            alive[reader] = durable, math.inf
+        elif what == "release":
+            points.release(reader)
+            alive.pop(reader, None)
+        found, lost = points.low_water(durable, now)
+        for name in lost:
+            assert now - alive.pop(name)[1] >= 10.0
+        assert mark <= found <= min([durable, *(lsn for lsn, _ in alive.values())])
+        mark = found
 
 
 pytestmark = pytest.mark.timeout(120)

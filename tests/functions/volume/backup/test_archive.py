@@ -169,6 +169,15 @@ def test_a_damaged_object_is_no_reason_to_delete_what_it_replaced() -> None:
     assert len(made.pieces) == 4
 
 
+def test_a_reader_misses_no_record_of_objects_that_are_merged_while_it_reads() -> None:
+    kept = MemoryStore()
+    made = archive_of(*(batches(10, first_lsn=20 * n + 1, every_ms=20_000) for n in range(4)), kept=kept)
+    reading = opened(kept).batches()
+    first = next(reading)
+    assert made.compact(retention_ms=DAY_MS) > 0
+    assert [batch.first_lsn for batch in (first, *reading)] == list(range(1, 81, 2))
+
+
 OLD, NEW = (DataKey(kms_key="", blob=bytes([number]) * 40, plaintext=bytes([number]) * 32) for number in (1, 2))
 BOTH = Keyring([OLD, NEW], current=NEW, reencrypt=True)
 

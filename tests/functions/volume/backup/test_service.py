@@ -32,6 +32,7 @@ from sixfold_functions.volume.backup import archive, uploader, verify
 from sixfold_functions.volume.backup import restore as building
 from sixfold_functions.volume.backup.archive import Archive
 from sixfold_functions.volume.backup.chain import Batch, Quiet
+from sixfold_functions.volume.cli import nodes
 from sixfold_functions.volume.disk import OsDisk
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.storage import ancestor
@@ -94,7 +95,7 @@ async def test_a_retention_that_cannot_be_is_refused(tmp_path: Path, days: str) 
             await services.run_backup(volume.process("volume.backup", {"retention-days": days}))
 
 
-async def test_trimmed_volumes_restore(
+async def test_a_trimmed_volume_replaces_a_copy_and_is_restored(
     tmp_path: Path, place: buses.Place, names: naming.Names, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
@@ -134,6 +135,10 @@ async def test_trimmed_volumes_restore(
             async with volume.client() as client:
                 found = await verify.compare(bus, backup(), placement.COPIES, client.reader, volume.registry)
                 assert (sorted(found[0]), found[1]) == (sorted(placement.COPIES), []), "what is gone is no fault"
+                begun = await nodes.begin(client, "a2", undo=False, timeout_s=30.0)
+                await volume.start(begun.replacement)
+                await nodes.watch(client, begun, clock=CLOCK)
+                assert (await client.reader.ask(begun.replacement)).compacted_lsn > 0
         await volume.close()
 
         await building.new_volume(bus, backup(), at_ms, volume=again.name, registry=volume.registry, clock=CLOCK)
