@@ -7,9 +7,10 @@ import dataclasses
 import json
 import os
 import subprocess
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
+from xml.etree import ElementTree
 
 import pytest
 from anyio.from_thread import BlockingPortal, start_blocking_portal
@@ -99,6 +100,7 @@ def _folder(find: Callable[[], Path]) -> Any:
 
 
 sdk_tests = _folder(peers.sdk_tests)
+moto_tests = _folder(peers.moto_tests)
 token_vectors = _folder(peers.token_vectors)
 node_modules = _folder(peers.node_modules)
 terraform = _folder(peers.terraform)
@@ -120,3 +122,18 @@ def say(cloud: Cloud) -> Said:
         return done.stdout if text else json.loads(done.stdout)
 
     return run
+
+
+def outcomes_of(
+    python: str, words: Sequence[str], folder: Path, environment: Mapping[str, str], report: Path
+) -> dict[str, str]:
+    """How each of a client's own tests ended: `passed`, or as JUnit's report has it (`failure`, the message)."""
+    command = [python, "-m", "pytest", "-q", "-p", "no:cacheprovider", f"--junitxml={report}", *words]
+    variables = {**environment, "PYTHONDONTWRITEBYTECODE": "1"}
+    done = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True, timeout=600)
+    assert report.exists(), done.stdout[-3000:] + done.stderr[-3000:]
+    found = {}
+    for case in ElementTree.parse(report).iter("testcase"):
+        parts = [f"{each.tag} {each.get('message')}" for each in case if not each.tag.startswith("system-")]
+        found[f"{case.attrib['classname']}::{case.attrib['name']}"] = " ".join(parts) or "passed"
+    return found

@@ -19,6 +19,7 @@ AWSCLI = "clients-awscli"
 ENCRYPTION_SDK = "clients-encryption-sdk"
 TINK = "clients-tink"
 SOPS = "clients-sops"
+MOTO = "clients-moto"
 PINNED: dict[str, tuple[str, ...]] = {
     AWSCLI: ("awscli==1.46.3",),
     ENCRYPTION_SDK: (
@@ -30,9 +31,12 @@ PINNED: dict[str, tuple[str, ...]] = {
     ),
     TINK: ("tink[awskms]==1.16.1", "boto3==1.44.8"),
     SOPS: ("sops==1.18", "boto3==1.44.8", "cryptography==50.0.2"),
+    MOTO: ("moto[server]==5.2.5", "boto3==1.44.8", "cryptography==50.0.2", "freezegun==1.5.5", "pytest==9.2.0"),
 }
 SDK_TESTS = "aws-encryption-sdk==4.0.7 --hash=sha256:3fa7d2e799f34e841e31aed3d725054bdcdda7b1578066d0a9b7c65bd192e594"
 """The source distribution that has the SDK's own integration tests."""
+MOTO_TESTS = "moto==5.2.5 --hash=sha256:391857257d5dac144334013c2c10e599def5f0562f553e979160140bd7bd9cf6"
+"""The source distribution that has moto's own tests."""
 WYCHEPROOF = "github.com/C2SP/wycheproof@v0.0.0-20250901140545-b51abcfb8daf"
 """A Go module that is nothing but test vectors; Go checks its hash with its database of checksums."""
 TERRAFORM = ("opentofu=1.11.5", "terraform-provider-aws=6.46.0")
@@ -51,7 +55,12 @@ def python_of(name: str) -> str:
 
 def sdk_tests() -> Path:
     """The unpacked source distribution of the AWS Encryption SDK, its hash checked. Raises InstallError."""
-    return _kept("encryption-sdk-tests", SDK_TESTS, _fetch_sdk_tests)
+    return _kept("encryption-sdk-tests", SDK_TESTS, lambda scratch: _fetch(scratch, ENCRYPTION_SDK, SDK_TESTS, "src"))
+
+
+def moto_tests() -> Path:
+    """The unpacked source distribution of moto without moto itself, its hash checked. Raises InstallError."""
+    return _kept("moto-tests", MOTO_TESTS, lambda scratch: _fetch(scratch, MOTO, MOTO_TESTS, "moto"))
 
 
 def token_vectors() -> Path:
@@ -75,17 +84,17 @@ def guards() -> Path:
     return _kept("guards", " ".join(GUARDS), lambda scratch: _fetch_packages(scratch, GUARDS))
 
 
-def _fetch_sdk_tests(scratch: Path) -> None:
-    """The source distribution without its package: the tests are for what is installed."""
+def _fetch(scratch: Path, name: str, pinned: str, package: str) -> None:
+    """A source distribution without the folder of its package: the tests are for what is installed."""
     wanted = scratch / "wanted.txt"
-    wanted.write_text(SDK_TESTS)
+    wanted.write_text(pinned)
     # Hashes are required here: a source distribution that is another one is refused before it is opened.
-    options = ["--no-deps", "--no-binary", "aws-encryption-sdk", "--quiet", "--disable-pip-version-check"]
-    python = python_of(ENCRYPTION_SDK)
+    options = ["--no-deps", "--no-binary", pinned.partition("==")[0], "--quiet", "--disable-pip-version-check"]
+    python = python_of(name)
     _run(python, "-m", "pip", "download", *options, "--require-hashes", "-d", str(scratch), "-r", str(wanted))
     [packed] = scratch.glob("*.tar.gz")
     archives.unpack(packed)
-    shutil.rmtree(scratch / "src")
+    shutil.rmtree(scratch / package)
 
 
 def _fetch_node_modules(scratch: Path) -> None:

@@ -8,6 +8,7 @@ import dataclasses
 import itertools
 import os
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -25,10 +26,13 @@ from tests.support.patience import PATIENCE
 from tests.support.waiting import CLOCK, eventually
 
 from sixfold import clock as clocks
+from sixfold.files import system_file
 from sixfold.publisher import Publisher
+from sixfold.supervisor import entrypoint, plan
 from sixfold_events.types.deploy import AgentCommandIssued, DeploymentStepReported, Step
-from sixfold_functions.deploy import model, signed_command
+from sixfold_functions.deploy import model, routes, signed_command
 from sixfold_functions.deploy.agent.state_folder import REVISIONS_MAX
+from sixfold_functions.deploy.capability import capability
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 either = pytest.mark.parametrize("instance", ["i-1", "s-1"])
@@ -178,7 +182,8 @@ async def test_a_failure_names_its_script_and_has_codedeploys_code(
 @pytest.mark.parametrize(
     ("instance", "script", "said"),
     [
-        pytest.param("s-1", 'trap "" TERM; sleep 300 & wait; sleep 300', "ran longer than", id="too long"),
+        pytest.param("i-1", 'trap "" TERM; sleep 300 & wait; sleep 300', "ran longer than", id="too long"),
+        pytest.param("s-1", 'trap "" TERM; sleep 300 & wait; sleep 300', "ran longer than", id="too long in a sandbox"),
         pytest.param("i-1", "sleep 300 &", "still has its output open after", id="output left open"),
     ],
 )
@@ -230,6 +235,21 @@ async def test_an_artifact_is_downloaded_once_unless_it_is_damaged_and_five_revi
     assert (end.lifecycle_event, end.error_code, "404" in end.message) == ("DownloadBundle", "UnknownError", True)
     stored.write_bytes(content)
     await (await sent[0].then(model.INSTALL, deployment_id="kept-again")).succeeds()
+
+
+async def test_a_download_is_repeated_while_the_gateway_is_busy(one: System, monkeypatch: pytest.MonkeyPatch) -> None:
+    asked: list[None] = []
+    answer = routes._Download.__call__
+
+    async def busy_at_first(self: Any, *arguments: Any) -> None:
+        asked.append(None)
+        self.turns = (asyncio.Semaphore(len(asked) > 2),)
+        await answer(self, *arguments)
+
+    monkeypatch.setattr(routes, "DOWNLOAD_WAIT_S", 0.01)
+    monkeypatch.setattr(routes._Download, "__call__", busy_at_first)
+    await (await send(one, hooks(AfterInstall="true # busy"))).succeeds()
+    assert len(asked) == 3
 
 
 @either
@@ -356,3 +376,22 @@ async def test_the_agent_waits_with_a_small_part_of_the_standard_library_alone()
     loaded = (await asyncio.to_thread(subprocess.check_output, [sys.executable, "-c", code], text=True)).split()
     small = sys.stdlib_module_names - {"asyncio", "ssl", "logging", "dataclasses", "sqlite3"}
     assert {name.partition(".")[0] for name in loaded if not name.startswith("_")} - small == {"sixfold_functions"}
+
+
+async def test_a_supervised_agent_ends_with_its_supervisor(one: System) -> None:
+    system_file.write(one.data_dir, system_file.System(pid=os.getpid(), bus_url="embedded:", gateway_url=one.url))
+    (spec,) = [each for each in plan.plan([capability], plan.Settings(data_dir=one.data_dir)) if "i-3" in each.name]
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        variables = {entrypoint.VARIABLE: str(theirs.fileno()), entrypoint.NAME_VARIABLE: spec.name}
+        agent = await asyncio.create_subprocess_exec(
+            *spec.command, env=os.environ | variables, pass_fds=[theirs.fileno()]
+        )
+        theirs.close()
+        assert await asyncio.to_thread(ours.recv, len(entrypoint.READY)) == entrypoint.READY
+    try:
+        await eventually(lambda: agent.returncode is not None, "the agent has ended")
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            agent.kill()
+        await agent.wait()

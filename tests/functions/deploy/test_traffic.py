@@ -45,6 +45,7 @@ class Handler(socketserver.StreamRequestHandler):
         first = self.rfile.readline()
         while self.rfile.readline().strip():
             pass
+        self.rfile.read(first.startswith(b"POST"))
         status = 503 if revision == "sick" and b"/health" in first else 200
         head = f"HTTP/1.1 {{status}} X\\r\\nRevision: {{revision}}\\r\\nInstance: {{instance}}\\r\\n"
         self.wfile.write(head.encode() + b"Content-Length: 0\\r\\nConnection: close\\r\\n\\r\\n")
@@ -190,8 +191,20 @@ async def site(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Site]:
 
 async def test_no_request_fails_in_a_reload_or_when_the_service_of_an_instance_dies(site: Site) -> None:
     dying, other = await site.set_up()
-    async with site.load():
-        await site.sixfold("balancer reload NAME")
+
+    async def has_arrived() -> bool:
+        return any(each.connections for each in (await site.read()).servers.values())
+
+    address = httpx.URL(site.url)
+    reader, writer = await asyncio.open_connection(address.host, address.port)
+    with contextlib.closing(writer):
+        writer.write(b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\nConnection: close\r\n\r\n")
+        await eventually(has_arrived, "a long request has arrived")
+        async with site.load():
+            for _ in range(2):
+                await site.sixfold("balancer reload NAME")
+        writer.write(b".")
+        assert (await reader.read()).startswith(b"HTTP/1.1 200")
     pid = int((site.tree.data_dir / "deploy" / "instances" / dying / "root" / "pid").read_text())
     os.kill(pid, signal.SIGKILL)
     await eventually(lambda: not leftovers.lives(pid), "the service has died")
@@ -203,8 +216,13 @@ async def test_a_revision_that_fails_its_health_check_gets_no_request_and_is_rol
     async with site.load() as seen:
         failed = await site.reaches(await site.release("sick"), "Failed")
         await site.reaches(failed.rollback_id, "Succeeded")
+        await site.sixfold("group set NAME NAME --blue-green")
+        replacing = await site.reaches(await site.release("sick"), "Failed")
+        await site.reaches(replacing.rollback_id, "Succeeded")
+        await site.ended(sorted(set(await site.launched()) - set(instances)))
     assert "AllowTraffic failed: gets no traffic" in failed.reason
     assert "found 503" in failed.reason
+    assert "found 503" in replacing.reason
     assert set(seen) == {"v1"}
     await site.shows(dict.fromkeys(instances, ("UP", 100)))
 

@@ -1,4 +1,4 @@
-"""CodeCommit's API where AWS's recorded answers are silent: permissions, refusals, conflicts and triggers."""
+"""CodeCommit's API where AWS's recorded answers are silent: permissions, refusals, conflicts, pages and triggers."""
 
 from __future__ import annotations
 
@@ -262,6 +262,26 @@ def test_a_commit_moves_copies_and_deletes_files_as_git_would(cloud: Cloud) -> N
     cloud.loop.call(cloud.client.commit, folder, "zeros", bytes(7 << 20))
     cloud.git("push", cwd=folder)
     assert refusal(cloud.api.get_file, repositoryName=name, filePath="zeros")[0] == "FileTooLargeException"
+
+
+def test_differences_and_history_come_in_pages(cloud: Cloud, shop: str) -> None:
+    """A commit between two pages of the history shifts nothing."""
+    between = {"repositoryName": shop, "beforeCommitSpecifier": "feature", "afterCommitSpecifier": "main"}
+    pages = cloud.api.get_paginator("get_differences").paginate(**between, PaginationConfig={"PageSize": 3})
+    changes = pages.search("differences[].join(' ', [changeType, afterBlob.path || beforeBlob.path])")
+    assert list(changes) == ["M bin", "M clean", "D gone", "D kind", "A kind/a", "A new", "D old", "M text"]
+    [text] = cloud.api.get_differences(**between, afterPath="text")["differences"]
+    blobs = {f"{side}BlobId": text[f"{side}Blob"]["blobId"] for side in ("before", "after")}
+    first = cloud.api.get_blob_differences(repositoryName=shop, **blobs, contextLines=0, MaxResults=2)
+    rest = cloud.api.get_blob_differences(repositoryName=shop, **blobs, contextLines=0, NextToken=first["NextToken"])
+    assert [each["content"] for hunk in rest["hunks"] for each in hunk["changes"]] == ["f", "8"]
+    name = cloud.repository({"a": "1"})
+    one, _, two = cloud.tip(name), cloud.commit(name, "main", {"b": "b"}), cloud.commit(name, "main", {"a": "2"})
+    first = cloud.api.list_file_commit_history(repositoryName=name, filePath="a", maxResults=1)
+    cloud.commit(name, "main", {"a": "3"})
+    rest = cloud.api.list_file_commit_history(repositoryName=name, filePath="a", nextToken=first["nextToken"])
+    commits = [each["commit"]["commitId"] for each in first["revisionDag"] + rest["revisionDag"]]
+    assert (commits, "nextToken" in rest) == ([two, one], False)
 
 
 @pytest.mark.parametrize(

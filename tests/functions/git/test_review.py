@@ -259,6 +259,18 @@ def test_approvals_count_for_one_revision_and_never_those_of_author_and_last_pus
     ]
 
 
+def test_the_events_of_a_pull_request_come_in_pages_and_in_order(cloud: Cloud, pull: Pull) -> None:
+    pull.approve(cloud.api)
+    cloud.api.merge_pull_request_by_fast_forward(**pull.named)
+    paginator = cloud.api.get_paginator("describe_pull_request_events")
+    pages = paginator.paginate(pullRequestId=pull.id, PaginationConfig={"PageSize": 2})
+    kinds = [[each["pullRequestEventType"] for each in page["pullRequestEvents"]] for page in pages]
+    assert kinds == [
+        ["PULL_REQUEST_CREATED", "PULL_REQUEST_APPROVAL_STATE_CHANGED"],
+        ["PULL_REQUEST_MERGE_STATE_CHANGED"],
+    ]
+
+
 def test_the_last_pusher_is_known_after_a_push_with_long_options(cloud: Cloud, pull: Pull) -> None:
     pull.protect(approvals=1)
     folder = cloud.clone(pull.name)

@@ -153,6 +153,18 @@ async def test_submodules_need_the_permission_to_pull(machine: Machine) -> None:
     assert (await machine.build(command, submodules=True))[1] == "# lib\n1"
 
 
+async def test_a_build_has_the_content_of_lfs_files(machine: Machine) -> None:
+    async def content() -> AsyncIterator[bytes]:
+        yield b"large"
+
+    repositories, oid = GitRepositories(machine.harness.data_dir), hashlib.sha256(b"large").hexdigest()
+    pointer = f"version https://git-lfs.github.com/spec/v1\noid sha256:{oid}\nsize 5\n"
+    await machine.push({"a.bin": pointer, ".gitattributes": "*.bin filter=lfs\n"})
+    assert "lacks the LFS object" in (await machine.build("cat a.bin"))[0].summary
+    await repositories.lfs.put(repositories.path("web"), oid, 5, content())
+    assert (await machine.build("cat a.bin"))[1] == "large"
+
+
 async def test_a_command_that_hangs_is_asked_to_end_and_ended_with_all_that_it_started(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:

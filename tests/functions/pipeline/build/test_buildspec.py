@@ -68,6 +68,16 @@ artifacts:
     assert await machine.names_in(report.artifacts["flat"]) == ["x", "y"]
 
 
+async def test_a_buildspec_may_be_at_another_path_and_version_0_1_has_a_shell_for_each_command(
+    machine: Machine,
+) -> None:
+    text = (
+        "version: 0.1\nenvironment_variables: {plaintext: {A: 1}}\nphases: {build: {commands: [A=2; cd /, echo $A *]}}"
+    )
+    await machine.push({"ci/spec.yml": text})
+    assert (await machine.build(configuration={"BuildspecOverride": "ci/spec.yml"}))[1] == "1 README.md ci"
+
+
 async def test_an_action_that_cannot_be_built_says_why(machine: Machine) -> None:
     (machine.folder / "link.yml").symlink_to("/etc/passwd")
     await machine.push({"bad.yml": "version: 0.3\nphases: {}"})

@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 from tests.conftest import missing
+from tests.functions.deploy.local_system import written
 from tests.functions.pipeline.build.machine import ROLE, WAIT, Machine, started
 from tests.support import leftovers, users
 
@@ -187,6 +188,15 @@ async def test_no_link_leads_an_artifact_or_a_cache_out(machine: Machine) -> Non
     await machine.push({"new": "1"})
     assert (await machine.build("ls", cache=["a", "b/c"]))[1].split() == ["README.md", "b", "new"]
     assert [path.name for path in outside.iterdir()] == ["secret"]
+
+
+async def test_a_program_that_the_sandbox_lacks_can_be_named(
+    machine: Machine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tool = written(tmp_path / "elsewhere", {"tool.sh": "#!/bin/sh\necho it runs\n"}) / "tool.sh"
+    assert (await machine.build(str(tool)))[0].summary.endswith("name its folder in SIXFOLD_SANDBOX_TOOLS")
+    monkeypatch.setenv("SIXFOLD_SANDBOX_TOOLS", str(tool.parent))
+    assert (await machine.build(str(tool)))[1] == "it runs"
 
 
 async def test_a_build_finds_the_sixfold_that_runs_it(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:

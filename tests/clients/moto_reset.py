@@ -1,0 +1,84 @@
+"""`POST /moto-api/reset` for a system under test: deletes all keys, users, roles and policies at once.
+
+moto's tests call it before each test. Path and meaning are those of moto's server (moto's documentation, "Server Mode").
+It is a capability of its own, which `test_moto.py` installs for one system by an entry point. Never import it in a test:
+it adds an operation to KMS.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
+
+from sixfold import capability, publisher
+from sixfold.gateway import Gateway, Route
+from sixfold.process import Process
+from sixfold_events import Event
+from sixfold_functions.iam.directory import Directory, open_directory
+from sixfold_functions.kms.authorization import Call, Outcome
+from sixfold_functions.kms.client import KeyRequestClient
+from sixfold_functions.kms.engine import open_engine
+from sixfold_functions.kms.operations import lifecycle, table
+from sixfold_functions.kms.routes import request_of
+
+PATH = "/moto-api/reset"
+DELETE_ALL_KEYS = "DeleteAllKeys"
+"""An operation that AWS does not have. `kms.serve` runs it, since it alone may change keys."""
+
+moto = capability.Capability(
+    name="moto", summary="Resets a system under test", routes="tests.clients.moto_reset:routes"
+)
+
+
+def routes(gateway: Gateway) -> Sequence[Route]:
+    """The path, for the operator."""
+
+    async def reset(_request: Request) -> Response:
+        await _delete_keys(gateway.process)
+        await _delete_identities(gateway.process)
+        return JSONResponse({"status": "ok"})
+
+    return [Route(path=PATH, endpoint=reset, methods=("POST",))]
+
+
+async def _delete_keys(process: Process) -> None:
+    engine = await process.resources.get(open_engine)
+    await engine.catch_up(0.0)
+    if any(engine.ring.every_key()):
+        operator = engine.operator("reset")
+        request = engine.signed(request_of(str(uuid.uuid4()), DELETE_ALL_KEYS), operator)
+        async with KeyRequestClient(process.require_bus(), clock=process.clock) as asker:
+            await asker.ask(request, operator.secret)
+        await engine.catch_up(0.0)
+
+
+def _all_keys_deleted(call: Call) -> Outcome:
+    service = call.service
+    return Outcome(changes=[lifecycle.destroyed(key, service.now_ms) for key in service.ring.every_key()])
+
+
+async def _delete_identities(process: Process) -> None:
+    opened = await process.resources.get(open_directory)
+    if deleted := _deletions(await opened.current()):
+        publishing = publisher.Publisher(process.require_bus(), source="/moto", clock=process.clock)
+        await publishing.publish(*deleted)
+        await opened.current()
+
+
+def _deletions(directory: Directory) -> list[Event]:
+    named = (directory.roles, directory.groups, directory.users, directory.managed)
+    others = (directory.keys, directory.registrations, directory.profiles, directory.instances)
+    events = [
+        *(each.event for some in named for each in some.values()),
+        *(each for some in others for each in some.values()),
+    ]
+    return [replace(each, deleted=True) for each in events]
+
+
+# Each process of the system imports this module when it looks for capabilities.
+assert isinstance(table.OPERATIONS, dict)
+table.OPERATIONS[DELETE_ALL_KEYS] = table.Operation(_all_keys_deleted, changes=True)
