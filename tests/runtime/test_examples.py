@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import fcntl
 import json
 import os
@@ -104,6 +105,12 @@ async def test_the_shop_example_stores_sums_reminds_and_answers() -> None:
             assert await client.request(shop.PriceAsked(sku="milk")) == shop.PriceTold(sku="milk", amount_cents=119)
             with pytest.raises(RequestFailedError, match="nobody sells gold"):
                 await client.request(shop.PriceAsked(sku="gold"))
+
+
+def test_the_lambda_example_names_an_invalid_order() -> None:
+    event = {"records": {"orders-0": [{"offset": 4, "value": base64.b64encode(b'{"amount_cents": -1}')}]}}
+    answer = load("06-lambda/app.py").handler(event, None)
+    assert answer == {"batchItemFailures": [{"itemIdentifier": {"partition": "orders-0", "offset": 4}}]}
 
 
 CLOCK = SystemClock()

@@ -101,9 +101,11 @@ async def test_a_call_that_ends_or_blocks_its_process_is_one_failed_attempt() ->
 
 
 async def test_batches_run_in_parallel_processes() -> None:
-    options: Any = {"batch": Batch(size=1), "retry": Retry(attempts_max=1), "ordering": "none", "concurrency": 2}
-    assert await parked(lambda_function(lambda_handlers.together, topics="orders", **options), order(1), order(2)) == []
-    assert len(set(told())) == 2
+    made = lambda_function(lambda_handlers.together, topics="orders", batch=Batch(size=1), concurrency=2)
+    async with Harness(made, topics=[TopicSpec(name="orders", partitions=2)]) as harness:
+        await harness.publish_records(*(NewRecord("orders", b"", partition=number) for number in range(2)))
+        await harness.until_idle(30)
+    assert len(told()) == len(set(told())) == 2
 
 
 PARENT = """

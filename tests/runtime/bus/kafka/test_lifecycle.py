@@ -77,7 +77,7 @@ async def test_a_takeover_that_hangs_does_not_block_closing(tmp_path: Path, monk
     member: Any = KafkaBus("127.0.0.1:1", data_dir=tmp_path, clock=clocks.SystemClock()).assign([ORDERS])
     stuck = Stuck()
     member._members._taking = asyncio.create_task(stuck.stop())
-    ended, _ = await asyncio.wait({asyncio.create_task(member.__aexit__(None, None, None))}, timeout=5)
+    ended, _ = await asyncio.wait({asyncio.create_task(member._members.leave())}, timeout=5)
     stuck.over.set()
     assert [each.result() for each in ended] == [None]
     assert stuck.cancelled
