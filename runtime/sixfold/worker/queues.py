@@ -126,8 +126,8 @@ class QueueSet:
 
     @property
     def room(self) -> int:
-        """Number of handler calls that could start now with the waiting records."""
-        return len(self.ready) + (len(self._open.items) if self._batch is None else 0)
+        """An upper limit for the number of handler calls that could start now with the waiting records."""
+        return len(self.ready) + (0 if self._open.state is State.GATHERING else len(self._open.items))
 
     def next(self) -> RecordQueue:
         """Returns the queue that has been ready for the longest time, and marks it as running.

@@ -52,6 +52,20 @@ async def test_a_batch_ends_at_its_size_its_window_or_its_bytes(batch: Batch, si
     assert seen == expected
 
 
+async def test_unordered_batches_of_one_partition_run_concurrently() -> None:
+    together = asyncio.Barrier(4)
+
+    @function(on=Order, ordering="none", concurrency=4, batch=Batch(size=2, window_s=0))
+    async def take(orders: list[Order], ctx: BatchContext) -> None:
+        await together.wait()
+        met.append(len(orders))
+
+    met: list[int] = []
+    async with Harness(take, topics=ONE) as harness:
+        await harness.publish(*(Order(number=n) for n in range(8)))
+        await eventually(lambda: met == [2] * 4, "four batches were handled at once")
+
+
 def fail_first(items: list[Item], ctx: BatchContext) -> None:
     if items[0].number == 0:
         raise TemporaryError("not now")
