@@ -4,7 +4,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 BUS ?= embedded
 # Tests wait more than they compute. A file's tests stay in one process, in their order; the longest files come first.
-PROCESSES ?= 2
+PROCESSES ?= 3
 PYTEST = $(BIN)/python -m pytest --numprocesses $(PROCESSES) --dist loadfile --no-loadscope-reorder
 SEEDS ?= 500
 FIRST ?= 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 from unittest import mock
@@ -242,6 +242,7 @@ class Load:
 
 async def test_restarted_brokers_lose_nothing_and_stop_no_client(cluster3: Cluster, tmp_path: Path) -> None:
     functions = [summing(Summed, "cluster-sum"), summing(SummedOnce, "cluster-sum-once", delivery="exactly-once")]
+    faults: list[tuple[Callable[[Path, int], object], int]]
     faults = [(brokers.kill_local, 1), (brokers.start_local, 3), (brokers.stop_local, 2), (brokers.start_local, 3)]
     async with buses.open_bus(buses.Place(f"kafka://{cluster3.bootstrap}", tmp_path)) as bus:
         for event in EVENTS:

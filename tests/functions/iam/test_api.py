@@ -27,8 +27,8 @@ async def test_a_secret_is_in_no_topic_and_is_told_once(system: System) -> None:
     assert record["requestParameters"]["userName"] == "alice"
     await system.audited("GetCallerIdentity")
     for topic in ("iam.directory", "iam.calls", "kms.audit", "kms.requests"):
-        for record in await system.records(topic):
-            assert key["SecretAccessKey"].encode() not in (record.value or b"")
+        for each in await system.records(topic):
+            assert key["SecretAccessKey"].encode() not in (each.value or b"")
 
 
 async def test_a_key_that_is_wrong_inactive_or_gone_signs_nothing(system: System) -> None:

@@ -8,7 +8,9 @@ import os
 import stat
 import subprocess
 import sys
+from collections.abc import Awaitable, Callable
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
@@ -53,7 +55,8 @@ def secret(folder: Path, name: str, text: str) -> str:
 
 async def test_a_data_key_is_written_only_where_it_was_asked_for(sixfold: Sixfold, tmp_path: Path) -> None:
     """Into a 0600 file, for a role that may have it; refusals are in the trail."""
-    told, bad = (functools.partial(asyncio.to_thread, each) for each in (sixfold.json, sixfold.bad))
+    told: Callable[..., Awaitable[Any]] = functools.partial(asyncio.to_thread, sixfold.json)
+    bad: Callable[..., Awaitable[str]] = functools.partial(asyncio.to_thread, sixfold.bad)
     async with running_system(buses.Place("embedded:", sixfold.data_dir)) as system:
         system_file.write(system.data_dir, system_file.System(pid=1, bus_url="embedded:", gateway_url=system.url))
         await system.issuer()

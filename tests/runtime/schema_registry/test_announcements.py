@@ -116,7 +116,8 @@ async def test_a_schema_that_is_not_announced_within_an_hour_parks_its_records(o
 
 async def announced(bus: Bus) -> set[str]:
     values = await records.contents(bus, topics.SCHEMAS.name)
-    return {avro.codec(SchemaAnnounced).decode(value or b"").event_type for value in values}
+    events = (avro.codec(SchemaAnnounced).decode(value or b"") for value in values)
+    return {event.event_type for event in events if isinstance(event, SchemaAnnounced)}
 
 
 @function(on=Car, emits=Washed, replies=Price, name="wash")
