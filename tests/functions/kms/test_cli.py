@@ -56,7 +56,10 @@ def secret(folder: Path, name: str, text: str) -> str:
 async def test_a_data_key_is_written_only_where_it_was_asked_for(sixfold: Sixfold, tmp_path: Path) -> None:
     """Into a 0600 file, for a role that may have it; refusals are in the trail."""
     told: Callable[..., Awaitable[Any]] = functools.partial(asyncio.to_thread, sixfold.json)
-    bad: Callable[..., Awaitable[str]] = functools.partial(asyncio.to_thread, sixfold.bad)
+
+    async def bad(*words: str, code: int) -> str:
+        return await asyncio.to_thread(sixfold.bad, *words, code=code)
+
     async with running_system(buses.Place("embedded:", sixfold.data_dir)) as system:
         system_file.write(system.data_dir, system_file.System(pid=1, bus_url="embedded:", gateway_url=system.url))
         await system.issuer()
