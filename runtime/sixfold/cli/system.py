@@ -208,6 +208,7 @@ class Starting:
             self._live = None
 
 
+_STDERR = 2
 _HEAD = b"what `sixfold up --detach` says:\n"
 
 
@@ -265,7 +266,8 @@ def up(
             _detach(settings, as_json=as_json)
         zones.prepare()
         server = supervisor.fork_server(settings)  # before a user's apps are imported
-    known = base.catalog(dataclasses.replace(chosen, only=settings.only))
+    with contextlib.redirect_stdout(sys.stderr):  # what an app prints at its import must not mix with our JSON
+        known = base.catalog(dataclasses.replace(chosen, only=settings.only))
     if dry_run:
         specs = plan.plan(known.capabilities, settings, own_functions=plan.apart(known.user_functions))
         output.show(specs, as_json=as_json, render=lambda: _planned(specs))
@@ -357,13 +359,15 @@ def _detach(settings: plan.Settings, *, as_json: bool) -> None:
     if not (child := os.fork()):
         os.setsid()
         os.dup2(writing, 1)
-        os.dup2(errors, 2)
+        os.dup2(errors, _STDERR)
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
         # Whoever started this command may wait until its pipes are closed.
         for descriptor in map(int, os.listdir("/dev/fd")):
-            if descriptor > sys.stderr.fileno():
+            if descriptor > _STDERR:
                 with contextlib.suppress(OSError):  # that of the listing itself
                     os.close(descriptor)
+        # It is None if the caller had closed its own.
+        sys.stderr = sys.stderr or os.fdopen(_STDERR, "w", buffering=1, closefd=False)
         output.errors_redirected()
         return
     os.close(writing)
@@ -374,7 +378,8 @@ def _detach(settings: plan.Settings, *, as_json: bool) -> None:
     if not line:
         code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
         text = log.read_text().removeprefix(_HEAD.decode()).strip()
-        output.errors.print(text or f"the system ended with exit code {code}", markup=False, highlight=False)
+        text = text or f"the system ended with exit code {code}"
+        output.errors.print(text, markup=False, highlight=False, soft_wrap=True)
         raise typer.Exit(code if code > 0 else 1)
     status = msgspec.json.decode(line, type=SystemStatus)
     output.show(status, as_json=as_json, render=lambda: table_of(status))

@@ -147,8 +147,12 @@ class DryRun:
     async def _batch(self, records: Sequence[Record], events: Sequence[Any] | None) -> list[DryRunResult]:
         made: dict[int, DryRunResult] = {}
         taken: list[tuple[int, Record, Any]] = []
+        attempts: list[int] = []
         for index, record in enumerate(records):
-            original = retry.read(record).record if record.topic == self.function.retry_topic else record
+            returned = (
+                retry.read(record) if record.topic == self.function.retry_topic else retry.RetriedRecord(record, 1)
+            )
+            original = returned.record
             event_id = Context(self.function, original, self._process, self.rows).event_id
             try:
                 event = events[index] if events is not None else await self._event(original)
@@ -159,15 +163,18 @@ class DryRun:
                 made[index] = DryRunResult(record=original, event_id=event_id, skipped=True)
             else:
                 taken.append((index, original, event))
+                attempts.append(returned.attempt)
         if taken:
-            made.update(await self._batched(taken))
+            made.update(await self._batched(taken, attempts))
         return [made[index] for index in sorted(made)]
 
-    async def _batched(self, taken: Sequence[tuple[int, Record, Any]]) -> dict[int, DryRunResult]:
+    async def _batched(
+        self, taken: Sequence[tuple[int, Record, Any]], attempts: Sequence[int]
+    ) -> dict[int, DryRunResult]:
         places = {(record.topic, record.partition) for _, record, _ in taken}
         partitions = {place: Partition(TopicPartition(*place), self.rows) for place in places}
         items = [(record, partitions[record.topic, record.partition]) for _, record, _ in taken]
-        ctx = BatchContext(self.function, items, self._process)
+        ctx = BatchContext(self.function, items, self._process, attempts)
         result: Any = None
         error: BaseException | None = None
         begun = self._now()

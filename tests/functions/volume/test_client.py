@@ -219,7 +219,7 @@ async def test_disks_that_are_nearly_full_are_named(tmp_path: Path, monkeypatch:
         state = await volume.status()
     found = {copy.copy: (copy.free_bytes, copy.state) for copy in state.copies if copy.copy in free}
     assert found == {"a1": (0, "full"), "b2": (300_000_000, "up")}
-    assert "the disks of a1, b2 are nearly full: at least 0 MB are free" in drawn(state)
+    assert "the disks of a1, b2 are nearly full: as little as 0 MB are free" in drawn(state)
 
 
 def announcement(epoch: int, durable_lsn: int) -> VolumeDurableAdvanced:

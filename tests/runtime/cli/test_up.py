@@ -201,11 +201,13 @@ def test_up_reports_a_used_port_and_a_missing_sandbox(sixfold: Sixfold, bubblewr
 def test_a_detached_system_keeps_no_pipe_and_no_colour_of_its_caller(sixfold: Sixfold) -> None:
     """A tool such as make waits until all have closed its pipes."""
     (reading, writing), (terminal, theirs) = os.pipe(), pty.openpty()
-    command = [*sixfold.command, "up", "--detach", "--only", "iam", "--port", "0"]
+    sixfold.rewrite(sixfold.app.read_text() + '\nprint("this is not the status")\n')
+    command = [*sixfold.command, "up", "--detach", "--only", "iam", "--port", "0", "--app", str(sixfold.app)]
     options: dict[str, Any] = {"env": {**sixfold.environment, "TERM": "xterm"}, "stderr": theirs, "timeout": 100}
     try:
-        with (sixfold.data_dir.parent / "output").open("w") as output:
-            subprocess.run(command, pass_fds=[writing], stdout=output, check=True, **options)
+        closing = ["sh", "-c", 'exec "$@" <&- 2>&-', "sh", *command]  # some callers close what they do not need
+        subprocess.run(closing, pass_fds=[writing], check=True, **options)
+        assert {each["state"] for each in processes(sixfold).values()} == {"running"}
         os.close(writing)
         os.set_blocking(reading, False)
         assert os.read(reading, 1) == b""

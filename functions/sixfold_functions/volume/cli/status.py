@@ -87,7 +87,7 @@ def _room(state: VolumeState) -> list[Text]:
     if not low:
         return []
     text = (
-        f"the disks of {', '.join(low)} are nearly full: at least {min(low.values()) / 1_000_000:,.0f} MB are "
+        f"the disks of {', '.join(low)} are nearly full: as little as {min(low.values()) / 1_000_000:,.0f} MB are "
         "free. Full ones accept no new records: free some space, or delete old records: sixfold volume trim"
     )
     return [Text.assemble(("▤  ", "bold red"), (text, "yellow"))]
