@@ -186,7 +186,7 @@ def _symbols(values: Sequence[Any], where: str, unknown: str | None = None) -> S
 
 
 def _unknown_of(cls: type[enum.Enum]) -> str | None:
-    """The value that the Enum's `_missing_` returns for unknown symbols."""
+    """Returns the value that the Enum `cls` uses for unknown symbols, through its hook `_missing_`; else None."""
     try:
         return str(cls("\0 unknown").value)
     except ValueError:
@@ -299,10 +299,10 @@ class Codec:
         """A struct with only the fields that are not encrypted."""
 
     def encode(self, event: Event, prefix: bytes | None = None) -> bytes:
-        """Encodes an event.
+        """Encodes an event as `prefix` followed by the Avro data.
 
-        The value starts with `prefix`, by default the 5 bytes that contain the class's own schema id. Raises
-        msgspec.ValidationError for a value of another type: fastavro would write 1.9 as 1, and "no" as true.
+        The default prefix is the 5 bytes that contain the class's own schema id. Raises msgspec.ValidationError if a
+        field's value has the wrong type. Without this check, fastavro would write 1.9 as 1, and "no" as true.
         """
         buffer = io.BytesIO()
         buffer.write(self.prefix if prefix is None else prefix)
@@ -322,7 +322,7 @@ class Codec:
     def decode_own(self, data: bytes) -> Event:
         """Decodes a record value that was written with the current schema of this event class.
 
-        It is faster than `decode`, because it does not convert between schemas. Raises DecodeError.
+        This is faster than the method `decode`, because no conversion between schemas is needed. Raises DecodeError.
         """
         if not self._flat or self._encrypted:
             return self.decode(data)
@@ -352,9 +352,9 @@ class Codec:
             raise self._unreadable(data, error) from error
 
     def resolved(self, writer: Schema | None) -> ForeignSchema | None:
-        """Parses the schemas that `decode` needs for events that were written with the schema `writer`.
+        """Parses the schemas that the method `decode` needs for events that were written with the schema `writer`.
 
-        Returns None if `writer` is None, which stands for the current schema of this event class.
+        A `writer` of None means the current schema of this event class. The result is None in that case.
         """
         if writer is None:
             return None

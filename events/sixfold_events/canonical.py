@@ -152,9 +152,10 @@ def full_name(schema: Any) -> str:
 
 
 def qualified(name: str, namespace: Any, enclosing: str) -> str:
-    """The full name of a type that is used inside the namespace `enclosing`.
+    """Returns the full name of an Avro type. A `name` that contains a dot is already a full name.
 
-    Names with dots are already full.
+    Other names get the prefix `namespace`. If that is None, they get `enclosing`, the namespace of the surrounding
+    type.
     """
     if "." in name:
         return name.removeprefix(".")

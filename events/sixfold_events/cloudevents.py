@@ -135,7 +135,10 @@ def content_type_of(headers: Iterable[Header]) -> bytes:
 
 
 def headers_of(attributes: Attributes, written: Format = "avro") -> list[Header]:
-    """Converts `attributes` to record headers. Omits empty optional ones."""
+    """Converts CloudEvents attributes to the headers of a record. Omits optional attributes that are empty.
+
+    `written` is the format of the record's value.
+    """
     event_id = attributes.id.encode()
     headers: list[Header] = [
         ("ce_specversion", b"1.0"),
@@ -198,7 +201,7 @@ def identity_of(headers: Iterable[Header], value: bytes | None = None) -> bytes 
 
 
 def source_key(topic: str, partition: int, offset: int, attributes: Attributes | None = None) -> str:
-    """Returns a text that identifies an incoming event. The ids of the events that it causes are derived from it.
+    """Returns a text that identifies an incoming event. The ids of the resulting events are derived from this text.
 
     The result contains the topic, source and id of the event. For an event without an id, it contains the record's
     topic, partition and offset.

@@ -210,7 +210,7 @@ def kind_of(schema: Any) -> str:
 
 
 def describe(schema: Any) -> str:
-    """Short description of a type for a message."""
+    """Returns a short description of the Avro type `schema`, for use in an error message."""
     if isinstance(schema, list):
         return " or ".join(describe(branch) for branch in schema)
     if not isinstance(schema, dict):

@@ -193,7 +193,7 @@ class Field:
     data."""
 
     def context(self, cls: type[Event]) -> dict[str, str]:
-        """The encryption context, which binds the ciphertext to its event type and topic."""
+        """Returns the field's KMS encryption context, which binds the ciphertext to its event type and topic."""
         declared = cls.__event__
         return {f"{OWN}event": declared.type, f"{OWN}topic": declared.topic, **self.labels}
 

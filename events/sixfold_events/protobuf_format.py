@@ -26,10 +26,13 @@ Read = Callable[[Any], Any]
 
 
 class ProtobufCodec:
-    """Encodes and decodes the messages of one event class. Get it with `codec`, which creates it once per class."""
+    """Encodes and decodes one event class as Protobuf. The function `codec` returns the instance for a class."""
 
     def __init__(self, cls: type[Event]) -> None:
-        """Creates the codec for `cls`. Raises EventDefinitionError if its Protobuf message lacks one of its fields."""
+        """Creates the codec for the event class `cls`.
+
+        Raises EventDefinitionError if the class has a field that its Protobuf message does not have.
+        """
         from google.protobuf.message import DecodeError
         from msgspec import inspect
 
@@ -46,7 +49,10 @@ class ProtobufCodec:
         self._read = _struct(inspect.type_info(cls), descriptor, {})
 
     def framed(self, frame: avro.SchemaIdPrefix) -> avro.SchemaIdPrefix:
-        """Appends the message's index in its `.proto` file to the schema id in `frame` (Confluent wire format)."""
+        """Returns the schema id prefix `frame`, extended by the index of the message type in its `.proto` file.
+
+        Source: Confluent wire format.
+        """
         if frame.headers:
             return frame._replace(headers=tuple((name, data + self.position) for name, data in frame.headers))
         return frame._replace(prefix=frame.prefix + self.position)
@@ -190,7 +196,7 @@ def _field(kind: Any, field: Any, seen: dict[Any, Read]) -> Read:
 
 
 def _value(kind: Any, field: Any, seen: dict[Any, Read]) -> Read:
-    """Returns a function that converts one value of the Protobuf `field` for the msgspec type `kind`."""
+    """Returns a function that converts one value of a Protobuf field so that it fits the Python type `kind`."""
     if field.enum_type is not None:
         names = {number: each.name for number, each in field.enum_type.values_by_number.items()}
         return lambda number: names.get(number, str(number))

@@ -127,9 +127,9 @@ class TypeRegistry:
         self._frames[cls] = frame
 
     def frame_of(self, cls: type[Event]) -> avro.SchemaIdPrefix | None:
-        """Returns the registry's schema id that is written with events of `cls`.
+        """Returns the schema id, assigned by a schema registry, that is written with events of the class `cls`.
 
-        Returns None if `use_frame` has not set one. The schema's fingerprint is then written instead.
+        Returns None if no id was set with the method `use_frame`. Such events carry the schema's fingerprint instead.
         """
         return self._frames.get(cls)
 
@@ -153,7 +153,7 @@ class TypeRegistry:
     ) -> Event:
         """Decodes a record as an event of the class `cls`. Raises DecodeError for invalid data.
 
-        Raises UnknownSchemaError if this process does not know the schema with which it was written.
+        Raises UnknownSchemaError if this process does not know the schema with which the record was written.
         """
         if value is None:
             raise DecodeError(f"{cls.__event__.type}: the record has no value (a tombstone); expected an event")
@@ -210,7 +210,7 @@ class TypeRegistry:
             return text
 
     def schema_in(self, value: bytes, headers: Iterable[cloudevents.Header]) -> Schema | None:
-        """The schema whose id a record contains; None if it has no id, or this process does not know the schema."""
+        """Returns the schema that a record names by its id. Returns None if there is no id or the schema is unknown."""
         try:
             return self.schema(avro.read(value, headers).identifier)
         except DecodeError:
@@ -228,9 +228,9 @@ class TypeRegistry:
         return str(schema.get("name", "")).rpartition(".")[2]
 
     def _writer(self, cls: type[Event], identifier: avro.Identifier) -> Any:
-        """Returns the parsed schema with the id `identifier`; None if that is the current schema of `cls`.
+        """Returns the parsed Avro schema with the id `identifier`, which a producer used to write a record.
 
-        Raises UnknownSchemaError.
+        Returns None if that is the current schema of the event class `cls`. Raises UnknownSchemaError.
         """
         source, unreadable = self._source(identifier), ""
         if source is None:
@@ -251,9 +251,9 @@ class TypeRegistry:
         return fastavro.parse_schema(self._schemas[source])
 
     def _source(self, identifier: avro.Identifier) -> avro.Identifier | None:
-        """The id under which this registry stores the schema; None if it does not know the schema.
+        """Returns the id under which this registry stores the schema `identifier`; None if the schema is unknown.
 
-        It differs from `identifier` if that is the GUID of a schema that was added with another id.
+        The result differs from `identifier` if the caller passes the GUID of a schema that was added under another id.
         """
         if isinstance(identifier, uuid.UUID) and identifier not in self._schemas:
             return self._by_guid().get(identifier)
@@ -276,7 +276,7 @@ class TypeRegistry:
         return unreadable
 
     def _by_guid(self) -> dict[uuid.UUID, avro.Identifier]:
-        """All known schemas by GUID, computed when a record first contains one."""
+        """Returns the ids of all known schemas by GUID. The map is built when the first record with a GUID arrives."""
         if self._guids is None:
             self._guids = {canonical.guid(canonical.text(schema)): each for each, schema in self._schemas.items()}
         return self._guids

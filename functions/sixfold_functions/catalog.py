@@ -1,6 +1,7 @@
 """Catalogs: JSON documents by kind and key, stored in a compacted topic and held in memory by each reader.
 
-A capability defines the event type of its topic and a subclass of `Documents` with its own lookups.
+A service that needs a catalog defines an event type for the topic, and adds lookup methods in a subclass of
+`Documents`.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ D = TypeVar("D", bound=Documents)
 class Store(Generic[D]):
     """Reads and writes a catalog: JSON documents by kind and key, stored in a compacted topic.
 
-    The class `event` must have the text fields `entry` (the record key), `document` and `previous`.
+    The topic's event class must have the text fields `entry` (the record key), `document` and `previous`.
     """
 
     def __init__(self, event: type[Event], documents: Callable[[], D]) -> None:

@@ -42,13 +42,13 @@ def wrapper(
     outlived: bool = False,
     further: Iterable[str] = (),
 ) -> tuple[str, ...]:
-    """Returns the `bwrap` arguments to put before a command, so that it runs in a sandbox.
+    """Returns the bubblewrap (`bwrap`) arguments to put before a command, so that the command runs in a sandbox.
 
-    The result is empty if bubblewrap does not work on this machine. The command cannot access `data_dir`, except for
-    `readable`, `writable` and `temporary`, which is also its /tmp. No path may contain a symbolic link.
+    The result is empty if bubblewrap does not work on this machine. Inside `data_dir`, the command can access only the
+    paths `readable`, `writable` and `temporary`. `temporary` is also its /tmp. No path may contain a symbolic link.
 
-    The command sees no other processes, and everything that it started ends with it. With `outlived`, it sees the
-    processes of the machine, and what it started may continue after its end. `further` has more options for `bwrap`.
+    The command sees no other processes, and its child processes end with it. If `outlived` is true, it sees the
+    processes of the machine, and its children may keep running after it ends. `further` has more options for `bwrap`.
     """
     # Never mount a path that a command can replace: with a symbolic link there, a later command could escape.
     if missing():
@@ -70,9 +70,9 @@ def wrapper(
 
 
 def search_path() -> str:
-    """Returns the `PATH` of builds and deployment scripts: this process's own, then the folder of this Python.
+    """Returns the `PATH` for builds and deployment scripts: this process's `PATH` plus the Python interpreter's folder.
 
-    So they find the command `sixfold`, also if the virtual environment is not activated.
+    With that folder, scripts find the command `sixfold` even if the virtual environment is not activated.
     """
     return os.pathsep.join((os.environ.get("PATH", os.defpath), os.path.dirname(sys.executable)))
 
@@ -94,15 +94,16 @@ def missing() -> str:
 
 
 def unprotected() -> str:
-    """Returns the warning of `sixfold up` if deployment hooks have no sandbox, otherwise an empty string."""
+    """Returns the warning that `sixfold up` prints if deployment hooks have no sandbox. Empty if they have one."""
     reason = missing()
     return reason and f"deployment hooks have no sandbox on this machine and can read all that this user can: {reason}"
 
 
 def describe_exit(code: int, *, sandboxed: bool) -> str:
-    """Describes for users how a command ended.
+    """Describes for users how a command ended, given its exit code `code`.
 
-    `code` is negative if a signal killed the command. In a sandbox, it is 128 plus the signal's number.
+    If a signal killed the command, the code is negative; in a sandbox, the code is instead 128 plus the signal's
+    number.
     """
     if code < 0:
         return f"signal {-code}"
@@ -116,8 +117,8 @@ def describe_exit(code: int, *, sandboxed: bool) -> str:
 def ask_to_end(group: int) -> None:
     """Sends SIGTERM to the sandboxed processes in the process group `group`.
 
-    The group's leader is bubblewrap, which exits when its command does. It gets the signal only if it has not started
-    the command yet.
+    The group's leader, bubblewrap, gets the signal only if the sandboxed command has not started yet. Otherwise
+    bubblewrap exits by itself when the command ends.
     """
     members = [int(name) for name in os.listdir("/proc") if name.isdigit() and _is_in(group, int(name))]
     with contextlib.suppress(ProcessLookupError):

@@ -102,7 +102,7 @@ class Problem:
 
     @classmethod
     def of(cls, error: object, *, is_warning: bool = False) -> Problem:
-        """Makes a problem from an error message. The last clause or sentence of the message becomes the `fix`."""
+        """Creates a problem from an error message. The last clause or sentence of the message is the suggested fix."""
         text = str(error)
         parts = re.fullmatch(r"(.+)[;.] (.+)", text, re.DOTALL) or re.fullmatch(r"(.+): (chmod .+)", text)
         found, fix = parts.groups() if parts else (text, "correct this, and run `sixfold doctor` again")
@@ -197,7 +197,7 @@ def functions_in(module: types.ModuleType) -> tuple[AnyFunction, ...]:
 
 
 def events_of(capability: Capability) -> tuple[type[Event], ...]:
-    """The `Event` classes in the capability's modules and those that its functions use."""
+    """Returns the event classes that the capability's modules define or import, and those that its functions use."""
     classes: dict[type[Event], None] = {}
     for module in capability.events:
         for value in vars(resolve(module)).values():
@@ -295,8 +295,8 @@ class Catalog:
     def events_only(self) -> Catalog:
         """A copy of this catalogue that has the events of Sixfold's services but not their functions.
 
-        It is much faster to import. It is sufficient to read and publish events, and for services that run no function.
-        A service that does not list its event modules keeps its functions, because its events are known only from them.
+        The copy loads much faster. It is enough to read and publish events, and for services that run no function. If a
+        service does not list its event modules, the copy keeps its functions, because only they name its events.
         """
         return Catalog(
             (dataclasses.replace(each, functions=()) if each.events else each for each in self.capabilities),
@@ -319,9 +319,9 @@ class Catalog:
 
     @functools.cached_property
     def topic_settings(self) -> dict[str, TopicSpec]:
-        """The topics whose settings a capability declares, by name.
+        """The settings of the topics that the capabilities (Sixfold's services and plug-ins) declare, by topic name.
 
-        If several capabilities declare the same topic, the first declaration that differs from the defaults counts.
+        If several capabilities declare the same topic, the first declaration that differs from the defaults is used.
         """
         declared: dict[str, TopicSpec] = {}
         for each in self.capabilities:
@@ -333,8 +333,8 @@ class Catalog:
     def topics_on(self, existing: Mapping[str, TopicSpec]) -> tuple[TopicSpec, ...]:
         """Returns the topics of all capabilities and functions, for a bus that already has the topics `existing`.
 
-        An existing topic keeps its settings, unless a capability declares them. A function with topic patterns may
-        consume existing topics. Its retry and dead-letter topics are then made large enough for their records.
+        An existing topic keeps its settings, unless a capability declares them. If a function's topic patterns match
+        existing topics, the function's retry and dead-letter topics are made large enough for their records.
         """
         events = (cls for each in self.capabilities for cls in events_of(each))
         required = topics.required_topics(self.functions.values(), self.topic_settings, existing, events)
@@ -379,7 +379,7 @@ class Catalog:
 
 
 def unknown(kind: str, name: str, known: Iterable[str], advice: str) -> UnknownNameError:
-    """Creates the error for an unknown `kind` named `name`, with similar names from `known`."""
+    """Creates the error "there is no <kind> <name>". It suggests similar names from `known`, and ends with `advice`."""
     names: Sequence[str] = sorted(known)
     near = difflib.get_close_matches(name, names, n=3, cutoff=0.5) or [each for each in names if name in each][:3]
     guess = f"did you mean {' or '.join(near)}? " if near else ""
@@ -404,7 +404,7 @@ def installed(functions: Iterable[AnyFunction] = (), *, only: Iterable[str] = ()
 
 @functools.cache
 def _installed(names: frozenset[str]) -> Catalog:
-    """Returns a catalogue of the capabilities in `names` and their dependencies; of all if `names` is empty.
+    """Returns a catalog of the named capabilities and their dependencies. If `names` is empty, all are included.
 
     The result is cached, so that forked processes share its imports and schemas.
     """

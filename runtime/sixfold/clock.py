@@ -17,7 +17,7 @@ _EXAMPLE = "2026-11-25T12:00:03Z"
 
 
 def text(ms: int) -> str:
-    """ISO 8601 text of a time in Unix milliseconds, in UTC; `never` for 0."""
+    """Formats a time in Unix milliseconds as ISO 8601 text in UTC. For 0, returns the word "never"."""
     if not ms:
         return "never"
     moment = datetime.datetime.fromtimestamp(ms / 1000, datetime.UTC)

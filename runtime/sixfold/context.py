@@ -123,13 +123,13 @@ class Context:
     async def resource(self, opener: Callable[[Process], T]) -> T: ...
 
     async def resource(self, opener: Callable[[Process], Any]) -> Any:
-        """Returns the result of `opener(process)`. It is opened once, and all functions of the process share it."""
+        """Returns a resource that all functions of the process share. The first call creates it with `opener`."""
         return await self.process.resources.get(opener)
 
     def emit(self, *events: Event | Tombstone, headers: publisher.Headers | None = None) -> None:
         """Publishes `events` when the handler returns, each with `headers`.
 
-        Raises UndeclaredEmitError for types missing from `emits=`.
+        Raises UndeclaredEmitError for an event type that is not listed in `@function(emits=...)`.
         """
         for event in events:
             self._check_declared(event)
@@ -143,7 +143,7 @@ class Context:
 
     @property
     def headers(self) -> dict[int, publisher.Headers]:
-        """Headers of emitted events, by their index in `emitted`."""
+        """The headers of the events that the handler has emitted, by each event's index in the list `self.emitted`."""
         if self._headers is None:
             self._headers = {}
         return self._headers
@@ -213,10 +213,10 @@ class Context:
         self.late = True
 
     def reply(self, event: Event) -> None:
-        """Sends `event` to the caller of `Client.request` when the handler returns.
+        """Sends `event` as the reply to a request (see `Client.request`). It is sent when the handler returns.
 
-        Returning the event from the handler does the same. Without effect if the record is not a request. Raises
-        UndeclaredEmitError for types missing from `replies=`.
+        Returning the event from the handler does the same. Nothing is sent if the handled record is not a request.
+        Raises UndeclaredEmitError if the function does not list the event's type in `replies=`.
         """
         if type(event) not in self.function.replies:
             declared = ", ".join(cls.__name__ for cls in self.function.replies) or "nothing"
@@ -227,7 +227,7 @@ class Context:
 
     @property
     def answered(self) -> Event | None:
-        """The event passed to `reply`; None if there is none."""
+        """The event that the handler passed to the method `reply`; None if it has not replied."""
         return self._answer
 
     @property
@@ -292,7 +292,7 @@ class Context:
         return state
 
     def continue_trace(self, traceparent: str) -> None:
-        """Puts events that are emitted from now on into the trace of `traceparent`, not that of the handled record."""
+        """Adds events emitted from now on to the trace that `traceparent` names, not to the handled record's trace."""
         self._attributes = msgspec.structs.replace(self.attributes, traceparent=traceparent)
 
     def _record(
@@ -415,7 +415,7 @@ class BatchContext(Sequence[Context]):
         return logger
 
     async def resource(self, opener: Callable[[Process], Any]) -> Any:
-        """Returns the result of `opener(process)`. It is opened once, and all functions of the process share it."""
+        """Returns a resource, such as a client, that all functions of the process share. `opener` creates it once."""
         return await self.process.resources.get(opener)
 
     @property
@@ -433,7 +433,7 @@ class BatchContext(Sequence[Context]):
 
 
 class _BatchItem(Context):
-    """A record's context in a batch. It shares its tables with the other records of the partition."""
+    """The context of one record in a batch. All records of the batch from the same partition share their tables."""
 
     __slots__ = ("_shared",)
 

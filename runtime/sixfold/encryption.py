@@ -62,7 +62,7 @@ class FieldUnreadableError(errors.PermanentError):
 class FieldKeys(Protocol):
     """Creates and decrypts data keys with the permissions of this process.
 
-    Both methods raise KeyRefusedError and KeyServiceUnavailableError.
+    Creating and decrypting can both raise KeyRefusedError and KeyServiceUnavailableError.
     """
 
     async def encrypting(self, key_id: str, context: Mapping[str, str], size_bytes: int) -> tuple[bytes, bytes]:
@@ -93,8 +93,9 @@ class FieldEncryptor:
     async def decrypt(self, event: E, *, keep: bool = False) -> E:
         """Returns `event` with its fields decrypted.
 
-        If this process may not use a field's key, it raises FieldUnreadableError; with `keep`, the field stays an
-        `EncryptedValue` instead. A tampered field always raises that error. Also raises KeyServiceUnavailableError.
+        Raises FieldUnreadableError if a field was tampered with, or if this process may not use a field's key. In the
+        second case, `keep=True` leaves the field as an `EncryptedValue` instead. Also raises
+        KeyServiceUnavailableError.
         """
         changes: dict[str, Any] = {}
         for name, field in encrypted_of(type(event)).items():
@@ -216,8 +217,8 @@ async def encrypt(process: Process, event: E) -> E:
 async def decrypt(process: Process, function: AnyFunction, event: Event) -> Event:
     """Returns `event` with its fields decrypted.
 
-    If this process may not decrypt a field, follows the function's `on_decrypt_error`. Raises the errors of
-    `FieldEncryptor.decrypt`.
+    If this process may not decrypt a field, the function's option `on_decrypt_error` decides whether the field stays
+    encrypted or an error is raised. Raises the errors of `FieldEncryptor.decrypt`.
     """
     if not encrypted_of(type(event)):
         return event

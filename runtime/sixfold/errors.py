@@ -30,7 +30,7 @@ class UsageError(SixfoldError):
 class TemporaryError(SixfoldError):
     """Raised by a handler when a later attempt may succeed.
 
-    `delay_s` is the minimum wait before the next attempt; None uses the function's `Retry`.
+    `delay_s` is the minimum wait before the next attempt. If it is None, the function's retry settings decide.
     """
 
     def __init__(self, message: str = "", *, delay_s: float | None = None) -> None:

@@ -133,9 +133,10 @@ def _variants(pattern: Mapping[str, Any], place: str, depth: int) -> list[Fields
 
 
 def _merged(one: Fields, other: Fields) -> Fields:
-    """Combines the tests of two patterns, all of which must hold.
+    """Merges two filter patterns into one, which matches only if all tests of both patterns pass.
 
-    The tests of an inner object are merged into one, so that a single element of an array must pass all of them.
+    Tests of the same nested object are merged too. So if that field is an array, a single element must pass all of
+    them.
     """
     merged = {name: list(tests) for name, tests in one.items()}
     for name, tests in other.items():
@@ -202,7 +203,8 @@ def _is_absence(fields: Fields) -> bool:
 def _alternatives(inner: Sequence[Any], place: str) -> list[Test]:
     """Compiles the alternatives that a pattern lists for one field. The field must pass one of the returned tests.
 
-    `{"exists": false}` becomes the test `_is_missing`. All other alternatives share a single test.
+    `inner` has the alternatives, and `place` is their position in the pattern, for error messages. `{"exists": false}`
+    becomes a test of its own. All other alternatives share a single test.
     """
     if not inner:
         raise PatternError(f"{place}: an empty array matches nothing; name at least one alternative")
@@ -431,7 +433,10 @@ Pattern = Mapping[str, Any]
 
 
 class Filter:
-    """Decides which records a function handles, by its EventBridge patterns. An invalid one raises PatternError."""
+    """Decides which records a function handles, by matching them against patterns in AWS EventBridge's syntax.
+
+    Creating a filter with an invalid pattern raises PatternError.
+    """
 
     def __init__(self, given: Sequence[Pattern]) -> None:
         self._tests = []

@@ -235,12 +235,12 @@ class Function(Generic[P, R]):
 
     @property
     def uses_retry_topic(self) -> bool:
-        """Whether failed records wait outside their partition for the next attempt."""
+        """Whether a failed record waits for its next attempt outside its partition, and returns via a retry topic."""
         return self.retry.mode == "topic"
 
     @property
     def sources(self) -> tuple[str, ...]:
-        """The topics that the consumer group reads in any case: `topics`, and `retry_topic` if retries use it."""
+        """Returns the topics that the function always reads: its input topics, and its retry topic if it uses one."""
         return (*self.topics, self.retry_topic) if self.uses_retry_topic else self.topics
 
     def sources_among(self, names: Collection[str]) -> tuple[str, ...]:

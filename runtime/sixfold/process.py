@@ -115,9 +115,10 @@ class Resources:
     async def get(self, opener: Callable[[Process], T]) -> T: ...
 
     async def get(self, opener: Callable[[Process], Any]) -> Any:
-        """Returns the result of `opener(process)`, awaited if necessary.
+        """Returns a shared resource of the process, which the callback `opener` creates.
 
-        The first call runs `opener`. Later calls return the same object.
+        The first call passes the process to `opener`, and awaits the result if necessary. Later calls with the same
+        `opener` return the same object.
         """
         if opener not in self._opened:
             async with self._locks.setdefault(opener, asyncio.Lock()):
@@ -127,7 +128,7 @@ class Resources:
         return self._opened[opener]
 
     def provide(self, opener: Callable[[Process], Any], value: Any) -> None:
-        """Makes `get(opener)` return `value` instead of calling `opener`."""
+        """Sets `value` as the resource of `opener`. The method `get` then returns `value` and never calls `opener`."""
         self._opened[opener] = value
 
     async def close(self) -> None:

@@ -42,7 +42,10 @@ class Envelope:
         *,
         encode: Callable[..., bytes] | None = None,
     ) -> None:
-        """Prepares to encode events of type `cls` as records for `topic`. `encode` replaces their Avro encoder."""
+        """Prepares to encode events of type `cls` as records for `topic`.
+
+        If the function `encode` is given, it is used instead of the default Avro encoder.
+        """
         self._encode = encode or avro.codec(cls).encode
         self._topic = topic
         self._clock = clock
@@ -77,8 +80,8 @@ def to_record(
 ) -> NewRecord:
     """Encodes `event` as a record, with `attributes` and the user's `headers` as record headers.
 
-    `topic` replaces the topic of its type. `frame` is the prefix with the schema's id in a schema registry; None writes
-    the schema's fingerprint instead. Raises UsageError if `headers` contain a reserved name.
+    `topic` overrides the event type's topic. `frame` is a prefix with the schema's id in a schema registry; without it,
+    the schema's fingerprint is written. Raises UsageError if `headers` contain a reserved name.
     """
     message = cloudevents.encode(event, attributes, frame)
     return NewRecord(
@@ -127,9 +130,9 @@ def record_of(
     frame: avro.SchemaIdPrefix | None = None,
     headers: Headers | None = None,
 ) -> NewRecord:
-    """Encodes `event` as a record from `source` with the current time.
+    """Encodes `event` as a record, with the current time and with `source` as its CloudEvents source.
 
-    `event_id` is 128 random bits by default. For the other arguments see `to_record`.
+    `event_id` is 128 random bits by default. The function `to_record` explains the other arguments.
     """
     attributes = cloudevents.Attributes(
         id=event_id or _new_id(),
@@ -154,12 +157,15 @@ class Publisher:
         spans: tracing.Tracing | None = None,
         sealer: encryption.FieldEncryptor | None = None,
     ) -> None:
-        """`sealer` encrypts fields. Get it with `await process.resources.get(encryption.open_encryptor)`.
+        """Creates a publisher that writes events to `bus`.
 
-        `schemas` gives records the schema ids of a schema registry. Get it with `await
+        `sealer` is the object that encrypts fields. Get it with `await
+        process.resources.get(encryption.open_encryptor)`.
+
+        `schemas` looks up the records' schema ids in a schema registry. Get it with `await
         process.resources.get(open_schemas)`. Without it, schemas are announced on the bus.
 
-        `spans` traces the publishing. The default is the tracing of this process.
+        `spans` is the tracer for the publishing. The default is the tracer of this process.
         """
         self._bus = bus
         self._source = source
@@ -224,8 +230,8 @@ def encode(
 ) -> NewRecord:
     """Encodes `event` as a record.
 
-    Raises EventDataError if the event does not fit its Avro schema, EventTooLargeError if it is too large for `spec`,
-    and UsageError for a reserved header.
+    Raises EventDataError if the event does not fit its Avro schema, EventTooLargeError if the record exceeds the size
+    limit of the topic `spec`, and UsageError for a reserved header.
     """
     try:
         record = to_record(event, attributes, frame=frame, headers=headers)
@@ -244,6 +250,6 @@ def encode(
 
 
 def size_of(record: NewRecord) -> int:
-    """Upper limit of the record's size in bytes, with key and headers."""
+    """Returns an estimate of the record's size in bytes, with key and headers. The estimate is never too low."""
     headers = sum(len(name) + len(value or b"") + _HEADER_OVERHEAD_BYTES for name, value in record.headers)
     return len(record.value or b"") + len(record.key or b"") + headers + _OVERHEAD_BYTES

@@ -87,10 +87,10 @@ class Client:
         sealer: encryption.FieldEncryptor | None = None,
         schemas: SchemaResolver | None = None,
     ) -> None:
-        """`bus` must be open; `registry` knows the event types of requests and replies.
+        """Creates a request client on an open `bus`. `registry` must know the event types of requests and replies.
 
-        For `sealer` and `schemas`, see `Publisher`. `schemas` is also needed to read replies from another version of
-        the application.
+        `sealer` encrypts fields, and `schemas` provides schema ids, as in the class `Publisher`. `schemas` is also
+        needed to read replies from another version of the application.
         """
         self._bus = bus
         self._registry = registry

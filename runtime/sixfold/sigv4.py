@@ -73,7 +73,10 @@ class Request(NamedTuple):
 
 
 class Examined(NamedTuple):
-    """The signing time and signed headers of a request. `examine` returns them, and `verify` needs them."""
+    """The signing time and the signed headers of a request, as the function `examine` returns them.
+
+    The function `verify` needs them to check the signature.
+    """
 
     stamp: str
     """Time of signing, as written in the request."""
@@ -119,8 +122,8 @@ def examine(signed: Signed, request: Request, now_s: float) -> Examined:
 def examine_presigned(fields: Mapping[str, str], request: Request, now_s: float) -> tuple[Signed, Request, Examined]:
     """Parses the signature of a presigned URL, and checks its age, signed headers and path.
 
-    `fields` are the query parameters. Returns the arguments for `verify`; the returned request has no signature in its
-    query. The body must be empty. Raises SignatureError.
+    `fields` has the query parameters. Returns the arguments for the function `verify`; the returned request has no
+    signature in its query. The request's body must be empty. Raises SignatureError.
     """
     algorithm, credential, names, signature, stamp = (
         fields.get(f"X-Amz-{name}", "") for name in ("Algorithm", "Credential", "SignedHeaders", "Signature", "Date")
@@ -196,7 +199,10 @@ def check(signed: Signed, request: Request, body_sha256: str, secret: str, now_s
 
 
 def verify(signed: Signed, request: Request, examined: Examined, body_sha256: str, secret: str) -> None:
-    """Verifies the signature of a request that `examine` has checked. Raises SignatureError."""
+    """Verifies the signature of a request. Raises SignatureError if it does not match.
+
+    `signed` is the parsed Authorization header. `examined` is the result of the function `examine`, which runs first.
+    """
     stated = examined.values.get("x-amz-content-sha256", body_sha256)
     if not hmac.compare_digest(stated.encode(), body_sha256.encode()):
         raise _invalid("X-Amz-Content-Sha256 does not match the body, which must be empty for a presigned URL")

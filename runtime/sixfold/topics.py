@@ -109,10 +109,11 @@ def declared_settings(settings: Mapping[str, TopicSpec], existing: Mapping[str, 
 
 
 def _derived(spec: TopicSpec, there: TopicSpec | None) -> TopicSpec:
-    """Returns the settings for a retry or dead-letter topic. `there` has its current settings, if it exists.
+    """Returns the settings that a retry or dead-letter topic should have.
 
-    A new topic gets `spec`. An existing topic keeps its settings, but if its name has a suffix such as `.retry` or
-    `.dlq`, its maximum record size is raised to that of `spec`.
+    `there` is the topic's current settings, or None for a new topic. A new topic gets `spec`. An existing topic keeps
+    its settings, but if its name has a suffix such as `.retry` or `.dlq`, its maximum record size is raised to that of
+    `spec`.
     """
     if there is None or not spec.name.endswith(DERIVED):
         return there or spec  # the topic in `on_failure` may belong to others
@@ -120,9 +121,10 @@ def _derived(spec: TopicSpec, there: TopicSpec | None) -> TopicSpec:
 
 
 def retry_topic(function: AnyFunction, known: Mapping[str, TopicSpec]) -> TopicSpec:
-    """Settings of the function's retry topic.
+    """Returns the settings of the function's retry topic.
 
-    It accepts every record of the source topics, and has as many partitions as the largest of them.
+    The topic's size limit fits every record of the function's input topics. It has as many partitions as the input
+    topic with the most partitions.
     """
     sources = _sources(function, known)
     return TopicSpec(
@@ -133,9 +135,10 @@ def retry_topic(function: AnyFunction, known: Mapping[str, TopicSpec]) -> TopicS
 
 
 def dead_letter_topic(function: AnyFunction, known: Mapping[str, TopicSpec]) -> TopicSpec:
-    """Settings of the function's dead-letter topic.
+    """Returns the settings of the function's dead-letter topic.
 
-    It accepts every record of the source topics, and keeps records until they are deleted explicitly.
+    The topic's size limit fits every record of the function's input topics. It keeps records until they are deleted
+    explicitly.
     """
     return TopicSpec(
         name=function.dead_letter_topic,
@@ -211,7 +214,10 @@ def _steps(
 
 
 def _stopped(readers: Sequence[AnyFunction]) -> str:
-    """Returns a warning that adding partitions stops the stateful functions `readers`; empty if there are none."""
+    """Returns a warning that adding partitions to a topic stops the stateful functions that read it.
+
+    `readers` lists these functions. If the list is empty, the result is an empty string.
+    """
     names = [f"{each.name} ({', '.join(each.tables) or 'ids of handled events'})" for each in readers]
     return (
         f"keys move to other partitions, which stops functions with state by key: {', '.join(names)}" if names else ""

@@ -142,7 +142,7 @@ def _point_name(sequence: int) -> str:
 
 
 class Archive:
-    """The backup of one system. All methods raise StoreError; those that read also raise DamagedError."""
+    """The backup of one system. Any method can raise StoreError; methods that read can also raise DamagedError."""
 
     def __init__(self, store: Store, root: Root, entropy: Callable[[int], bytes] = os.urandom) -> None:
         self.store = store
@@ -222,14 +222,20 @@ class Archive:
         return self.point(sequences[count - 1]).point
 
     def _time_ms(self, sequence: int) -> int:
-        """Returns the time of restore point `sequence` for a binary search; if it is damaged, that of the next."""
+        """Returns the time of the restore point with this sequence number, for a binary search.
+
+        If that restore point is damaged, returns the time of the next one.
+        """
         try:
             return self.point(sequence).point.at_ms
         except DamagedError:
             return self.point(sequence + 1).point.at_ms
 
     def points(self, first: int, last: int) -> Iterator[Point]:
-        """Reads the restore points from `first` to `last`, and checks that each has the digest of the previous one."""
+        """Yields the restore points with the numbers from `first` to `last`.
+
+        Checks that each point contains the hash of the point before it.
+        """
         digest = None
         for stored in self._ahead(range(first, last + 1)):
             if digest not in (None, stored.point.previous):
@@ -261,7 +267,10 @@ class Archive:
         return base.sequence
 
     def delete_before(self, first: Point) -> None:
-        """Deletes all restore points before `first`, which must be a full copy, and the packs with their changes."""
+        """Deletes all restore points before `first`, and the objects ("packs") that hold their changes.
+
+        `first` must be a full copy of the data, not only a list of changes.
+        """
         for item in self.store.names("points"):
             if item.name < _point_name(first.sequence):
                 self.store.delete(item.name)

@@ -1,4 +1,4 @@
-"""What `sixfold doctor` and `sixfold upgrade --check` find out about the backup. Nothing is changed."""
+"""The checks of the backup that `sixfold doctor` and `sixfold upgrade --check` run. They change nothing."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ _HEAD_BYTES = 16
 
 
 def versions(data_dir: Path) -> Iterator[tuple[str, int]]:
-    """Yields (description, format version) of the backup's newest restore point. Raises BackupError or StoreError."""
+    """Yields one pair for the backup's newest restore point, if there is one: a description and the format version.
+
+    Raises BackupError or StoreError.
+    """
     if (chosen := settings.read(data_dir)) is not None:
         store = archive.system_store(chosen.url)
         if sequence := archive.newest_sequence(store):
@@ -28,7 +31,7 @@ def versions(data_dir: Path) -> Iterator[tuple[str, int]]:
 
 
 def problems(data_dir: Path, clock: clocks.Clock | None = None) -> Iterator[Problem]:
-    """Finds a backup that is turned on, but fails or falls behind. Raises BackupError."""
+    """Yields a problem if the backup is turned on, but fails or is too far behind. Raises BackupError."""
     if (chosen := settings.read(data_dir)) is None:
         return
     status = settings.read_status(data_dir)

@@ -46,7 +46,7 @@ PinFile = Annotated[Path | None, typer.Option("--pin-file", help="File (mode 060
 
 
 class Shown(msgspec.Struct, frozen=True, kw_only=True):
-    """Output of `start` and `status`."""
+    """Output of the commands `sixfold backup start` and `sixfold backup status`."""
 
     url: str
     retention_days: int

@@ -52,7 +52,7 @@ def changes_by_renames_only(folder: str) -> bool:
 
 
 def has_moving_content(folder: str) -> bool:
-    """Whether data can move within `folder` while the backup reads it, by `git repack` or a repository's rename."""
+    """Whether `git repack` or the renaming of a repository can move data within `folder` while the backup reads it."""
     return _REPACKED.fullmatch(folder) is not None
 
 

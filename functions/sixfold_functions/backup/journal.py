@@ -61,7 +61,7 @@ def _entries(data: bytes) -> Iterator[tuple[Entry, int]]:
 
 
 def append(data_dir: Path, entry: Entry) -> None:
-    """Adds an entry durably. Call `resume` or `replace` first."""
+    """Appends `entry` to the journal, durably. The function `resume` or `replace` must have been called before."""
     with _path(data_dir).open("ab") as file:
         file.write(_framed(entry))
         file.flush()
@@ -69,14 +69,17 @@ def append(data_dir: Path, entry: Entry) -> None:
 
 
 def replace(data_dir: Path, base: Entry | None) -> None:
-    """Replaces the journal with `base`, the entry of a stored full copy. Empties the journal if `base` is None."""
+    """Replaces the backup's journal with the single entry `base`, which describes a full copy in the backup.
+
+    If `base` is None, the journal becomes empty.
+    """
     private_files.replace(_path(data_dir), b"" if base is None else _framed(base))
 
 
 def resume(data_dir: Path, digest: bytes) -> Cursor | None:
-    """Returns what the backup contains at the restore point with `digest`; None if the journal lacks that point.
+    """Returns the offsets and file metadata that were backed up at the restore point with the hash `digest`.
 
-    Deletes the journal's entries after that point.
+    Deletes the journal's entries after that point. Returns None if the journal does not have that point.
     """
     path, cursor = _path(data_dir), Cursor({}, {})
     for entry, end in _entries(path.read_bytes() if path.exists() else b""):

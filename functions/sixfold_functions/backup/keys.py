@@ -1,8 +1,8 @@
-"""Adds the newest KMS keys to a restore, even if it restores an earlier time. Does no I/O.
+"""Adds the newest KMS keys to a restore, even if the system is restored to an earlier time. Does no I/O.
 
-This is necessary because the backup has only one root key file. Its domain keys encrypt all KMS keys, and the restored
-system will replace them. A KMS key that is missing in the restored system would then become unreadable, also for every
-later restore.
+All KMS keys are encrypted with domain keys. These are in the root key file, of which the backup has only one copy. The
+restored system will replace the domain keys. A KMS key that is missing in the restored system would become unreadable
+at that point, also for every later restore.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _RECENT_CHANGELOG = f"{'.'.join(RECENT)}.changelog"
 
 
 class LaterKeys:
-    """Collects the KMS key changes that were backed up after the restored time, and adds them to the restore."""
+    """Collects changes to KMS keys that are newer than the time being restored, so that they are restored too."""
 
     def __init__(self, *, replaces: bool) -> None:
         self.replaces = replaces
@@ -33,15 +33,15 @@ class LaterKeys:
     def find_topic(self, earlier: Iterable[Change]) -> None:
         """Finds and remembers the topic that holds the changes to KMS keys.
 
-        It searches `earlier`: what was backed up between the last full copy and the restored time.
+        `earlier` has the changes to search: those between the last full backup and the time that is being restored.
         """
         found = (_named(TOPIC, change.page) for change in earlier if isinstance(change, BusPage))
         self._topic = next(filter(None, found), None)
 
     def read(self, later: Iterable[Change]) -> None:
-        """Collects the changes of KMS keys from `later`, the backup's changes after the restored time.
+        """Collects the changes of KMS keys that the backup recorded after the time to which the system is restored.
 
-        If reading fails, the key changes that were already collected are kept.
+        `later` has all changes after that time. If reading fails, the key changes collected so far are kept.
         """
         for page in (change.page for change in later if isinstance(change, BusPage)):
             self._topic = _named(TOPIC, page) or self._topic

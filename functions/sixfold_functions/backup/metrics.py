@@ -1,4 +1,4 @@
-"""The age of the backup on the gateway's `/metrics`."""
+"""Reports the age of the backup as a metric at the gateway's path `/metrics`."""
 
 from __future__ import annotations
 

@@ -34,7 +34,7 @@ class DivergedError(BackupError):
 
 
 class Cut(NamedTuple):
-    """The times, keys and volume LSNs at which a backup collected changes. `archive.Point` describes the fields."""
+    """Metadata of one restore point: its times, keys and volume LSNs. The class `archive.Point` explains the fields."""
 
     at_ms: int
     cut_ms: int
@@ -62,7 +62,7 @@ def check_seal(document: file_format.Document) -> None:
 
 
 class Recorder:
-    """Collects changes of the bus and the files for the next restore point. `take` returns them.
+    """Collects the changes of the bus and of files for the next restore point. The method `take` returns them.
 
     After an error or a cancelled call, use a new Recorder.
     """
@@ -89,7 +89,7 @@ class Recorder:
         return bool(self._packs or self._changes)
 
     def take(self) -> Collected:
-        """Returns what was collected since the last call."""
+        """Returns the changes that were collected for the backup since the last call of this method."""
         taken = Collected(self._packs, self._changes, self._new_positions, self._scanner.take_stamps())
         self._packs, self._changes, self._new_positions, self._size_bytes = [], [], {}, 0
         return taken

@@ -132,9 +132,9 @@ def _newest_readable(kept: Archive, sequence: int) -> tuple[Point, str]:
 
 
 def choose(backup: Backup, at_ms: int | None) -> Plan:
-    """Plans a restore to the time `at_ms`. The call blocks.
+    """Returns the plan for restoring `backup` to the time `at_ms`. This is a blocking call.
 
-    The default is the last restore point that the backups of all volumes cover.
+    If `at_ms` is None, uses the newest restore point for which every volume's backup has the data.
     """
     newest = backup.newest
     if at_ms is not None and at_ms // 1000 * 1000 > newest.at_ms + archive.IDLE_MS:
@@ -168,9 +168,10 @@ def choose(backup: Backup, at_ms: int | None) -> Plan:
 
 
 def _changes(backup: Backup, point: Point, progress: Progress, first: int = 0) -> Iterator[Change]:
-    """Yields the changes of all restore points up to `point`.
+    """Yields the data changes that are stored in the backup's restore points, up to the restore point `point`.
 
-    Starts at the sequence number `first`, by default at the full copy on which `point` builds.
+    Starts at the restore point with the sequence number `first`; by default, at the full backup on which `point`
+    builds.
     """
     first = first or point.base
     for each in backup.archive.points(first, point.sequence):
@@ -180,9 +181,9 @@ def _changes(backup: Backup, point: Point, progress: Progress, first: int = 0) -
 
 
 def _changes_to_restore(backup: Backup, plan: Plan, progress: Progress) -> Iterator[Change]:
-    """Returns the file and topic changes that restore the system to the point in `plan`.
+    """Returns the changes to files and topics that restore the system to the point in time that `plan` names.
 
-    KMS keys do not go back in time: the newest ones in the backup are included. Adds warnings to `plan`.
+    KMS keys are an exception: the result always has the newest keys in the backup. Adds warnings to `plan`.
     """
     point, newest = plan.point, backup.newest
     later = keys.LaterKeys(replaces=point.base != newest.base)
@@ -240,8 +241,8 @@ async def restore(
 ) -> Restored:
     """Restores the system into an empty data folder and an empty bus. The restored system continues the same backup.
 
-    With `keeps_topics`, the system's Kafka cluster still exists, and only the newest files are restored. Raises
-    SixfoldError.
+    Set `keeps_topics` if the system's Kafka cluster still exists. Then only the files are restored, in their newest
+    state. Raises SixfoldError.
     """
     check_empty(data_dir)
     if keeps_topics:
@@ -276,7 +277,7 @@ async def restore(
 
 
 def _check_bus(backup: Backup, bus_url: str) -> None:
-    """Raises UsageError unless the backup is of a system on this kind of bus."""
+    """Raises UsageError unless `bus_url` is the same kind of bus (embedded or Kafka) as the backed-up system had."""
     if bus_url.partition(":")[0] == backup.newest.bus:
         return
     if backup.newest.bus == _EMBEDDED:
@@ -411,7 +412,7 @@ async def verify(backup: Backup, progress: Progress = lambda _: None) -> Verifie
 def _earliest_ms(backup: Backup, last: Point) -> int:
     """Returns the earliest time to which all volumes can be restored, rounded to a whole second.
 
-    `last` must be a restore point that can be restored. This call blocks.
+    `last` must be a usable restore point; the result is never later than its time. This call blocks.
     """
     stored = volume_client.volume_backups(volumes.url_of(backup.url), last.cut_ms)
     begun_ms = max((each.earliest_ms for each in stored), default=0)
@@ -419,7 +420,7 @@ def _earliest_ms(backup: Backup, last: Point) -> int:
 
 
 def _verify_points(backup: Backup, progress: Progress) -> tuple[list[tuple[int, int]], list[str]]:
-    """Returns the ranges of time that can be restored, and what is damaged."""
+    """Checks a backup's restore points. Returns the time ranges that can be restored, and messages about damage."""
     kept, newest = backup.archive, backup.newest
     ranges: list[tuple[int, int]] = []
     findings: list[str] = []

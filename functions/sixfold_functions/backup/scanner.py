@@ -1,6 +1,7 @@
-"""Finds the files of the data folder that changed, while the system uses them. All methods block.
+"""Finds the changed files in the data folder while the system is running. All methods do blocking I/O.
 
-It takes no lock, so a push never waits for the backup. `inventory.py` has the order that makes the result consistent.
+The scanner takes no lock, so a git push never waits for the backup. The result is still consistent, because the files
+are read in the order that `inventory.py` defines.
 """
 
 from __future__ import annotations
@@ -60,9 +61,9 @@ class Scanner:
         return taken
 
     def read_published(self) -> None:
-        """Reads the file in each git repository that records which pushes have a published event. Raises OSError.
+        """Reads the file in which each git repository lists the pushes whose events are published. Raises OSError.
 
-        The next `scan` reports the content that was read now, even if the file changes meanwhile.
+        The next scan reports the content that was read now, even if the file changes meanwhile.
         """
         before, self._published = self._published, {}
         for repository in Path(self._data_dir, "git").glob("*.git"):
@@ -75,7 +76,7 @@ class Scanner:
                 continue
 
     def scan(self) -> None:
-        """Passes each change in the data folder since the last scan to the callback `add`.
+        """Finds the changes in the data folder since the last scan, and passes each to the scanner's callback `add`.
 
         Raises OSError and BackupError.
         """

@@ -44,7 +44,7 @@ _log = structlog.get_logger()
 
 
 class _Waiting(NamedTuple):
-    """A stored restore point that cannot be restored until the volumes' own backups have caught up with it."""
+    """A restore point that is stored but not usable yet, because the volumes' separate backups have not reached it."""
 
     at_ms: int
     cut_ms: int
@@ -242,7 +242,7 @@ class BackupService:
         self._volumes: list[volume_client.VolumeBackup] = []
 
     async def run(self) -> None:
-        """Calls `step` once per second, and one last time after the process was asked to stop."""
+        """Backs up the changes once per second, and one last time after the process was asked to stop."""
         clock = self._process.clock
         while True:
             is_last = self._process.stopping.is_set()
@@ -252,7 +252,7 @@ class BackupService:
             await clock.sleep((0 if is_done else RETRY_S) + 1 - (clock.now() - DELAY_S) % 1)
 
     async def step(self) -> bool:
-        """Backs up what has changed. Returns False after an error, which is in the status."""
+        """Backs up what has changed. If that fails, writes the error to the service's status and returns False."""
         try:
             await self._step()
         except (errors.SixfoldError, OSError) as error:

@@ -21,9 +21,10 @@ _DURABLE = VolumeDurableAdvanced.__event__.topic
 
 
 def unencrypted(names: Iterable[str]) -> list[str]:
-    """Returns a list with one warning that the volumes `names` are not encrypted in the backup.
+    """Returns a list with one warning, which says that the volumes in `names` are not encrypted in the backup.
 
-    Volumes of databases are not named, because a database encrypts its own data. The list is empty if no name remains.
+    The warning omits volumes of databases, because a database encrypts its own data. If no other volume remains, the
+    list is empty.
     """
     listed = ", ".join(name for name in names if not _OF_DATABASE.match(name))
     said = (
@@ -54,8 +55,8 @@ class DurableLsns:
     async def read(self, left_out: Iterable[str]) -> dict[str, int]:
         """Returns the durable log sequence number of each volume that has records. Raises BusError.
 
-        `left_out` names the topics that the system's backup skips. They include the volumes' topics, from which the
-        numbers are read.
+        `left_out` names the topics that the system's backup skips. Among them are the topics in which the volumes
+        announce these numbers.
         """
         bus = self._process.require_bus()
         topics = [topic for topic in left_out if topic == _DURABLE or topic.startswith(f"{_DURABLE}.")]

@@ -62,12 +62,12 @@ class Catalog(Documents):
         return self.all("application").get(self._ids.get(("", name), ""))
 
     def group(self, application: str, name: str) -> Document | None:
-        """Returns the deployment group with these names, or None."""
+        """Returns the deployment group `name` of the application `application`, or None."""
         found = self.application(application)
         return found and self.all("group").get(self._ids.get((found["applicationId"], name), ""))
 
     def selected(self, group: Mapping[str, Any]) -> list[Document]:
-        """Returns the instances that a group selects, sorted by name."""
+        """Returns the instances that belong to a deployment group through its tag filters or fleets, sorted by name."""
         return [each for _, each in sorted(self.all("instance").items()) if selects(group, each)]
 
 

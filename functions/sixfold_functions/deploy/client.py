@@ -39,7 +39,7 @@ class NotAcceptedError(SixfoldError):
 
 
 class History:
-    """The current state of recent deployments."""
+    """Keeps the latest state of each recent deployment in memory."""
 
     def __init__(self, process: Process) -> None:
         self.deployments: dict[str, DeploymentChanged] = {}
@@ -69,7 +69,7 @@ class History:
         return self.deployments[deployment_id]
 
     async def close(self) -> None:
-        """Stops reading the topic."""
+        """Stops reading the topic with the deployments' events."""
         await self.view.close()
 
 
@@ -86,9 +86,9 @@ async def history(process: Process) -> History:
 
 
 async def create(process: Process, wanted: DeploymentRequested, *, source: str) -> DeploymentChanged:
-    """Requests a deployment and returns its first state. Raises NotAcceptedError after `ACCEPT_S`.
+    """Requests a deployment and returns its first state. A second request with the same id has no effect.
 
-    A second request with the same id has no effect.
+    Raises NotAcceptedError if the request is not accepted within 30 seconds (`ACCEPT_S`).
     """
     await history(process)
     await Publisher(process.require_bus(), source=source, clock=process.clock).publish(wanted)
@@ -97,7 +97,10 @@ async def create(process: Process, wanted: DeploymentRequested, *, source: str) 
 
 
 async def accepted(process: Process, deployment_id: str) -> DeploymentChanged:
-    """Waits until a requested deployment has a state, and returns it. Raises NotAcceptedError after `ACCEPT_S`."""
+    """Waits until the system has accepted a requested deployment, and returns the deployment's state.
+
+    Raises NotAcceptedError after `ACCEPT_S` seconds.
+    """
     deadline_s, wait_s = process.clock.monotonic() + ACCEPT_S, _LOOK_S_MIN
     while process.clock.monotonic() < deadline_s:
         if found := (await history(process)).deployments.get(deployment_id):
@@ -119,7 +122,10 @@ async def signal(
     reason: str = "",
     rollback: bool | None = None,
 ) -> None:
-    """Sends a signal to a deployment; see `DeploymentSignalled`. Raises UsageError if the deployment has ended."""
+    """Sends the signal `name`, such as `stop` or `pause`, to a deployment.
+
+    The event class `DeploymentSignalled` lists all signals. Raises UsageError if the deployment has ended.
+    """
     if deployment.status in model.ENDED:
         raise UsageError(f"deployment {deployment.deployment_id} has already ended: {deployment.status}")
     event = DeploymentSignalled(
@@ -145,7 +151,7 @@ class Target(msgspec.Struct, kw_only=True):
     """Its lifecycle events by name, in order. Unstarted ones are `Pending`; `Skipped` if `status` is final."""
 
     def apply(self, event: DeploymentTargetChanged) -> None:
-        """Updates the deployment status of this instance from `event`. Repeated events have no lasting effect."""
+        """Updates this instance's deployment status from `event`. After a final status, further events are ignored."""
         if self.status in model.TARGET_ENDED:
             return
         self.status, self.message, self.changed_at_ms = event.status, event.message, event.changed_at_ms
@@ -194,7 +200,7 @@ async def targets(process: Process, deployment: DeploymentChanged) -> dict[str, 
 
 
 async def group_tags(process: Process, application: str, group: str) -> dict[str, str]:
-    """Returns the tags of a deployment group; none if it does not exist."""
+    """Returns the tags of a deployment group, or an empty dict if the group does not exist."""
     found = (await catalog.read(process)).group(application, group) or {}
     return {each["Key"]: each.get("Value", "") for each in found.get("tags", ())}
 
@@ -219,9 +225,9 @@ async def read(process: Process, cls: type[E], *, start: Start = EARLIEST) -> As
 async def records(
     process: Process, cls: type[E], *, start: Start = EARLIEST, follow: bool = False, key: str | None = None
 ) -> AsyncGenerator[tuple[Record, E], None]:
-    """Yields each event of type `cls`, or those with `key`, with its record. With `follow`, it never ends.
+    """Yields (record, event) for each event of type `cls`. If `key` is given, only records with this key are used.
 
-    Close the iterator (contextlib.aclosing) if you leave the loop early.
+    With `follow`, keeps waiting for new events. Close the iterator (contextlib.aclosing) if you leave the loop early.
     """
     bus = process.require_bus()
     topic = cls.__event__.topic

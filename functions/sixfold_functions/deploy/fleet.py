@@ -46,7 +46,7 @@ class FleetError(SixfoldError):
 
 
 class Fleet(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
-    """How the instances of a fleet are started and ended."""
+    """The settings for starting and stopping the instances of a fleet, a named group of machines to deploy to."""
 
     name: str
     start: str = ""
@@ -86,8 +86,8 @@ async def current(bus: Bus, registry: TypeRegistry) -> list[dict[str, str]]:
 async def copy(process: Process, original: str, deployment_id: str, *, size: int) -> tuple[str, list[str]]:
     """Creates a copy of the fleet `original` with `size` instances, and waits until all agents have connected.
 
-    Returns the names of the new fleet and of its instances. A second call for the same deployment continues the first.
-    If an instance does not start, ends all of them and raises CannotBeginError.
+    Returns the names of the new fleet and of its instances. A second call for the same deployment continues the work of
+    the first call. If an instance does not start, stops all new instances and raises CannotBeginError.
     """
     known = await catalog.read(process)
     first = fleet_of(known, original).copy_of or original
@@ -162,8 +162,9 @@ async def _launch(process: Process, fleet: Fleet, name: str, zone: str) -> None:
 async def terminate(process: Process, instances: Sequence[str]) -> None:
     """Takes instances out of their load balancers, ends them and deregisters them.
 
-    Ignores instances that Sixfold did not start. Deletes a copied fleet that has no instances left. If an instance
-    cannot be ended, it stays registered, and FleetError is raised after all others have ended.
+    Ignores instances that Sixfold did not start. A fleet (group of instances) that a deployment created is deleted when
+    it becomes empty. If an instance cannot be ended, it stays registered, and FleetError is raised after all others
+    have ended.
     """
     known = await catalog.read(process)
     entries = [each for name in instances if "launchedFor" in (each := known.all("instance").get(name, {}))]
@@ -201,7 +202,10 @@ async def _terminate(process: Process, fleet: Fleet, entry: catalog.Document) ->
 
 
 async def _end_processes(folder: Path, clock: clocks.Clock) -> None:
-    """Ends what the hooks of a local instance left running: SIGTERM, and SIGKILL after `KILL_AFTER_S`."""
+    """Ends the processes that deployment hooks left running on a local instance.
+
+    Sends SIGTERM first, and SIGKILL after `KILL_AFTER_S` seconds.
+    """
     kill_at_s, asked = clock.monotonic() + KILL_AFTER_S, set[int]()
     while found := await asyncio.to_thread(_processes_of, folder):
         late_s = clock.monotonic() - kill_at_s
@@ -215,9 +219,11 @@ async def _end_processes(folder: Path, clock: clocks.Clock) -> None:
 
 
 def _processes_of(folder: Path) -> set[int]:
-    """Returns the processes that have inherited the instance's INSTANCE_ROOT, or whose /tmp is that of its sandbox.
+    """Returns the ids of the processes that belong to the instance in `folder`.
 
-    The second test finds programs that clear or overwrite their environment, as nginx does.
+    A process belongs to it if it has the instance's value of the environment variable INSTANCE_ROOT, or uses the /tmp
+    of the instance's sandbox. The check of /tmp finds programs that clear or overwrite their environment, as nginx
+    does.
     """
     variable, found = b"INSTANCE_ROOT=" + os.fsencode(folder / "root"), set()
     own = {(each.st_dev, each.st_ino) for each in map(Path.lstat, folder.glob("*"))}
@@ -232,7 +238,10 @@ def _processes_of(folder: Path) -> set[int]:
 
 
 async def _run(process: Process, fleet: Fleet, which: str, instance: str, **variables: str) -> str:
-    """Runs the fleet's `start` or `stop` command. Returns the last line of its output. Raises FleetError."""
+    """Runs the fleet's shell command that starts or stops `instance`. `which` is "start" or "stop".
+
+    Returns the last line of the command's output. Raises FleetError.
+    """
     environment = {
         **os.environ,
         **variables,
@@ -274,7 +283,10 @@ def _last_line(file: IO[bytes]) -> str:
 
 
 async def _all(works: Iterable[Awaitable[None]]) -> None:
-    """Awaits `works`, `AT_ONCE_MAX` at a time. After an error, it waits only for the running ones, then raises it."""
+    """Awaits all `works`, at most 16 at a time (`AT_ONCE_MAX`).
+
+    If one fails, starts no more, waits for the running ones, and raises the first error.
+    """
     waiting, errors = iter(works), list[Exception]()
 
     async def take_turns() -> None:

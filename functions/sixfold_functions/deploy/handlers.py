@@ -364,8 +364,8 @@ def _selection_of(targets: plan.Document) -> catalog.Document:
 async def _retire(event: RetirementRequested, ctx: Context) -> None:
     """Removes the instances that a blue/green deployment no longer needs from the load balancer.
 
-    After a success, first makes the group select its new instances. If the event asks for it, also terminates the
-    removed instances that no group selects.
+    If the deployment succeeded, first switches the deployment group to the new instances. If `event` asks for
+    termination, also terminates the removed instances that belong to no deployment group.
     """
     retirement = event.retirement
     async with catalog.changing(ctx.process) as known:

@@ -73,7 +73,10 @@ def is_repair(spec: DeploymentSpec) -> bool:
 
 
 def repair_of(good: DeploymentSpec, deployment_id: str, creator: str, only: list[str]) -> DeploymentSpec:
-    """Returns a deployment that repairs the instances `only` by installing the revision of the deployment `good`."""
+    """Returns a deployment that repairs some instances by installing the revision of an earlier deployment again.
+
+    `good` is the earlier deployment. `only` lists the instances to repair.
+    """
     return msgspec.structs.replace(
         good, deployment_id=deployment_id, creator=creator, only=only, config="", ignore_application_stop_failures=True
     )
@@ -100,7 +103,7 @@ class Limits:
 class Target(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """Progress of one instance in the current phase of a deployment.
 
-    A position is an index in the phase's list of lifecycle events.
+    The fields `first` and `position` are indexes in the phase's list of lifecycle events.
     """
 
     first: int

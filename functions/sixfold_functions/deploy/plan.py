@@ -62,7 +62,11 @@ class Extras(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
 
 
 def config_of(name: str, stored: Mapping[str, Document]) -> Document:
-    """Returns the deployment configuration `name`; see `CONFIGS`. Raises CannotBeginError if there is none."""
+    """Returns the deployment configuration `name`. Raises CannotBeginError if there is none.
+
+    `name` is a configuration in `stored`, a built-in one such as OneAtATime, or the number or percentage of instances
+    that must stay in service.
+    """
     for full in (name, PREFIX + name):
         if found := stored.get(full) or BUILT_IN.get(full):
             return {**found, "deploymentConfigName": full}
@@ -88,7 +92,7 @@ def _spare(healthy_min: Document, instances: int) -> int:
 
 
 def settings_of(group: Document, spec: DeploymentSpec) -> Document:
-    """Returns the group's settings. Options in the request override them."""
+    """Returns the settings of a deployment group. The options of the deployment `spec` override them."""
     options = json.loads(spec.options or "{}")
     settings = {**group, "targetInstances": options.get("targetInstances")}
     for option, member in (
@@ -192,9 +196,9 @@ def _by_zone(whole: Phase, zonal: Document, zones: Mapping[str, str]) -> list[Ph
 def blue_green(
     plan: Plan, settings: Document, config: Document, blue: Sequence[str], green: Sequence[str], selection: Document
 ) -> Plan:
-    """Adds the phases of a blue/green deployment to `plan`. `blue` are the old instances, `green` the new ones.
+    """Adds the phases of a blue/green deployment to `plan`. `blue` lists the old instances, `green` the new ones.
 
-    `selection` has the settings with which the group selects the new instances after a success.
+    `selection` holds the settings that make the deployment group use the new instances once the deployment succeeds.
     """
     given, extras = settings.get("blueGreenDeploymentConfiguration", {}), _extras(settings)
     ready, old = given.get("deploymentReadyOption", {}), given.get("terminateBlueInstancesOnDeploymentSuccess", {})
@@ -229,13 +233,16 @@ def blue_green(
 
 
 def starts_instances(settings: Document) -> bool:
-    """Returns whether a blue/green deployment starts its new instances. If not, the request names them."""
+    """Returns whether a blue/green deployment must launch its replacement instances itself.
+
+    If not, the request that creates the deployment names existing instances.
+    """
     option = settings.get("blueGreenDeploymentConfiguration", {}).get("greenFleetProvisioningOption", {})
     return option.get("action") == "COPY_AUTO_SCALING_GROUP" and not settings["targetInstances"]
 
 
 def weights(percent: int, blue: Sequence[str], green: Sequence[str]) -> dict[str, int]:
-    """Returns weights that give the instances `green` about `percent` of the traffic."""
+    """Returns a load balancer weight for each instance. The `green` ones together get about `percent` % of traffic."""
     old, new = (100 - percent) / len(blue), percent / len(green)
     scale = _WEIGHT_MAX / max(old, new)
     return {**dict.fromkeys(blue, max(1, round(old * scale))), **dict.fromkeys(green, max(1, round(new * scale)))}

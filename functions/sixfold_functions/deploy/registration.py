@@ -37,16 +37,16 @@ def credential_of(data_dir: Path, instance: str, fleet: str = "", address: str =
 
 
 def local_credential(data_dir: Path, instance: str) -> Path:
-    """Creates the credential of an instance on this machine if it has none. Returns the path of its token file.
+    """Creates a credential for `instance`, a deployment target on this machine, unless one exists.
 
-    A new instance is in the fleet `production`.
+    Returns the path of the token file. A new instance joins the fleet (group of instances) named `production`.
     """
     fleet = "" if credentials.find(data_dir, kind=KIND, name=instance) else FLEET
     return credential_of(data_dir, instance, fleet, loopback_address(data_dir, instance))
 
 
 def loopback_address(data_dir: Path, instance: str) -> str:
-    """Returns an address in 127.0.0.0/8 for an instance on this machine, so that all can listen on the same port."""
+    """Returns a separate address in 127.0.0.0/8 for a local instance, so that all instances can use the same port."""
     first, second, third = hashlib.sha256(f"{data_dir.resolve()}/{instance}".encode()).digest()[:3]
     return f"127.{1 + first % 254}.{second}.{1 + third % 254}"
 
@@ -72,7 +72,7 @@ async def register(
 async def enrol(process: Process, agent: Principal) -> None:
     """Records that an instance has a deployment agent.
 
-    If the instance has no fleet or no address yet, it gets the one in the agent's credential.
+    If the instance has no fleet or no address yet, the missing value is taken from the agent's credential.
     """
     if (await catalog.read(process)).all("instance").get(agent.name, {}).get("hasAgent"):
         return

@@ -208,7 +208,7 @@ class _Decision:
     # Decisions.
 
     def go_on(self) -> None:
-        """Starts deployments, sends commands and ends waits until nothing is left to do now."""
+        """Takes all steps that are possible now: starts deployments, sends commands, and ends waiting periods."""
         while self._go_one_step():
             pass
 
@@ -260,7 +260,7 @@ class _Decision:
         return True
 
     def _end_wait(self) -> bool:
-        """Ends the wait for the deployment's plan, or between two phases, if its time is over. True if it did."""
+        """Ends the deployment's wait (for its plan, or between two phases) if the time is over. Returns True if so."""
         deployment = self.running
         if self.now_ms < deployment.wait_until_ms or (deployment.paused and deployment.plan):
             return False
@@ -317,12 +317,12 @@ class _Decision:
         )
 
     def _events_from(self, first: int) -> tuple[str, ...]:
-        """Returns the lifecycle events that form one command, from index `first` in the current phase's events."""
+        """Returns the lifecycle events of one command to an instance. They start at index `first` of the phase."""
         rest = self.running.current_phase.events[first:]
         return tuple(itertools.takewhile(lambda name: name not in model.TRAFFIC, rest)) or tuple(rest[:1])
 
     def _command(self, instance: str, first: int) -> None:
-        """Sends `instance` the command for the phase's events from index `first`; without any, ends its phase."""
+        """Tells `instance` to run the phase's lifecycle events from index `first`. If none remain, ends its phase."""
         phase, spec, events = self.running.current_phase, self.running.spec, self._events_from(first)
         if not events:
             self._put(instance, None)
@@ -402,7 +402,7 @@ class _Decision:
             self.effects.append(TrafficChangeRequested(balancer=self.plan.balancer, instance=instance, action="allow"))
 
     def _roll_back(self, *, wanted: bool) -> str:
-        """Queues a rollback of the running deployment, if it needs one. Returns a sentence that tells users so."""
+        """Queues a rollback of the running deployment if needed. Returns a sentence about it for users, or ""."""
         deployment, plan, good = self.running, self.plan, self.group.last_good
         touched = [name for name, status in deployment.statuses.items() if status != model.SKIPPED]
         undo_id, creator = model.deployment_id_of(f"{deployment.id}/rollback"), model.ROLLBACK + deployment.id
@@ -512,7 +512,7 @@ class _Decision:
         self.effects.append(replace(event, **fields))
 
     def result(self) -> tuple[Group, list[Effect]]:
-        """Returns the group's new state and all effects, with those that publish changes and set the timer."""
+        """Returns the group's new state and the actions to take, including publishing changes and setting a timer."""
         for deployment in self._changed.values():
             self.effects += deployment.events(self.group.id, self.now_ms)
         # The timer is not moved when a report extends a deadline. It fires early and is set again, which is cheaper.

@@ -83,7 +83,7 @@ class _Agents:
         self._own_downloads = weakref.WeakValueDictionary[Principal, asyncio.Semaphore]()
 
     async def commands(self, request: Request) -> Response:
-        """Long poll: returns the instance's commands after an offset."""
+        """Answers an agent's long poll with the commands for its instance that follow the offset in the request."""
         agent = _own(request)
         after, wait = request.query_params.get("after", "-1"), request.query_params.get("wait", "0")
         if not re.fullmatch(r"-1|[0-9]{1,18}", after) or not re.fullmatch(r"[0-9]{1,4}(\.[0-9]{1,3})?", wait):
@@ -97,7 +97,10 @@ class _Agents:
         return Response(msgspec.json.encode(messages.Commands(found, role)), media_type="application/json")
 
     async def _note(self, agent: Principal, *, first: bool) -> None:
-        """Records that the instance has an agent and publishes AgentSeen: at the first poll, then once a minute."""
+        """Records that the instance has an agent, and publishes the event `AgentSeen`.
+
+        Does so at the agent's first poll, for which `first` is true, and after that at most once a minute.
+        """
         now_s = self._process.clock.monotonic()
         if not first and now_s - self._seen.get(agent.name, float("-inf")) < SEEN_EVERY_S:
             return

@@ -113,13 +113,16 @@ def _regions_of_aws() -> tuple[str, ...]:
 
 
 def regions() -> Iterator[str]:
-    """Yields the AWS regions to try when checking a git password, which is a signature that omits its region."""
+    """Yields the AWS regions to try when checking a git password.
+
+    The password is an AWS signature, which depends on a region but does not say on which one.
+    """
     yield credential_helper.REGION
     yield from _regions_of_aws()
 
 
 class GitPasswords:
-    """Verifies the signatures that git clients send as passwords. Registered in `gateway.passwords`."""
+    """Verifies the signatures that git clients send as passwords. The gateway uses it as one of its password checks."""
 
     def __init__(self, clock: clocks.Clock) -> None:
         self._clock = clock

@@ -53,7 +53,7 @@ def arn(repository: str) -> str:
 
 
 async def tag_keys(process: Process, repository: str, *, age_s_max: float = 0.0) -> dict[str, tuple[str, ...]]:
-    """Returns the condition keys for the tags of a repository; none if it does not exist."""
+    """Returns a repository's AWS resource tags as IAM condition keys; empty if the repository does not exist."""
     known = await STORE.read(process, age_s_max=age_s_max)
     try:
         tags = known.repository(GitRepositories(process.data_dir).id_of(repository)).get("tags", {})

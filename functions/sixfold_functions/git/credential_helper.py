@@ -31,7 +31,7 @@ _INNER, _OUTER = (bytes(byte ^ pad for byte in range(256)) for pad in (0x36, 0x5
 
 
 def password(secret: str, *, host: str, path: str, at_s: float, region: str = REGION) -> str:
-    """Creates a password: a timestamp and the signature of `path` at `host` (without port)."""
+    """Creates a password for git over HTTP: a timestamp, and a signature of `host` (without port) and `path`."""
     stamp = time.strftime(STAMP, time.gmtime(at_s))
     scope = f"{stamp[:8]}/{region}/codecommit/aws4_request"
     request = sha256(f"GIT\n{path}\n\nhost:{host}\n\nhost\n".encode()).hexdigest()
@@ -48,9 +48,9 @@ def _hmac(key: bytes, message: bytes) -> bytes:
 
 
 def helper(url: str, access_key: str, secret_file: str) -> str:
-    """Returns the value for git's setting `credential.<url>.helper` that runs this file.
+    """Returns the shell command that runs this file, for git's setting `credential.<url>.helper`.
 
-    It works from any folder, and ignores git's `store` and `erase` requests.
+    The command works from any folder, and ignores git's `store` and `erase` requests.
     """
     import os.path  # imported here because they take longer than the rest of a call
     import shlex

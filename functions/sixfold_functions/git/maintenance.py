@@ -40,10 +40,10 @@ class RepositoryMaintenance:
     async def publish(
         self, name: str, refs: Collection[str], durable: Callable[[], Awaitable[None]] | None = None
     ) -> bool:
-        """Publishes the events of a push. Returns False if that failed; `run` then publishes them later.
+        """Publishes the events of a push to the repository `name`. Returns False if that failed.
 
-        `run` also publishes them if this call is cancelled. Each attempt calls the callback `durable` as soon as the
-        events are stored in their topic.
+        After a failure or a cancellation, the method `run` publishes the events later. Each attempt calls the callback
+        `durable` as soon as the events are stored in their topic.
         """
         attempts = self._repositories.settings.publish_attempts_max
         try:
@@ -58,7 +58,7 @@ class RepositoryMaintenance:
         return False
 
     def late(self, name: str) -> None:
-        """Marks a repository that may have unpublished ref updates, so that `run` checks it."""
+        """Schedules a check of the repository `name`, which may have ref updates that are not published yet."""
         self._late.add(name)
         self._has_late.set()
 
@@ -138,7 +138,7 @@ class RepositoryMaintenance:
 def open_maintenance(process: Process) -> RepositoryMaintenance:
     """Creates a `RepositoryMaintenance` for this process, without starting it.
 
-    In a gateway, the one that is already running is used instead.
+    A gateway process does not need this function: it uses the `RepositoryMaintenance` that it already runs.
     """
     repositories = client.open_repositories(process)
     publication = PushEventPublisher(repositories, process.require_bus(), process.clock)

@@ -1,6 +1,6 @@
 """Merges two commits with `git merge-tree`, describes the conflicts, and resolves them by taking one side.
 
-All calls block. A merge writes only to the quarantine of its `ObjectDatabase`, until the caller stores it.
+All calls block. New git objects stay outside the repository ("in quarantine") until the caller stores them.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ CONFLICTS_MAX = 1000
 
 
 class Conflict(NamedTuple):
-    """A path that git could not merge, with its entry in each of the three commits."""
+    """A path that git could not merge, with its tree entries in the merge base, the destination and the source."""
 
     path: str
     base: Entry | None
@@ -81,7 +81,7 @@ class Merge:
 
     @property
     def is_clean(self) -> bool:
-        """Whether the merge succeeded: no conflict is left, and `tree` has the complete result."""
+        """Whether the merge succeeded: no conflict is left, and the attribute `tree` has the complete result."""
         return self._is_resolvable and not self.conflicts
 
     def _merged(self) -> str:
@@ -135,9 +135,9 @@ class Merge:
         # Otherwise the folder is there already, with its merged files.
 
     def accept(self, side: str) -> None:
-        """Resolves all conflicts in favor of `side`: `source` or `destination`.
+        """Resolves all conflicts in favor of one side of the merge. `side` is "source" or "destination".
 
-        With `by_line`, the other side's changes are kept where they do not conflict.
+        If files are merged line by line, the other side's changes are kept where they do not conflict.
         """
         for path, conflict in list(self.conflicts.items()):
             entry = conflict.sides[side]
@@ -166,7 +166,10 @@ class Merge:
         return found
 
     def hunks(self, conflict: Conflict) -> list[MergeHunk]:
-        """Returns the changed parts of a text file in order. Without `by_line`, the whole file is one part."""
+        """Returns the changed parts of a text file, in order.
+
+        If this merge was created with `by_line=False`, the whole file is one part.
+        """
         texts = self.texts(conflict)
         if texts is None or texts["source"] == texts["destination"] == texts["base"]:
             return []
@@ -190,7 +193,7 @@ class Merge:
 
 
 def has_mode_conflict(conflict: Conflict) -> bool:
-    """Returns whether the two sides set different modes for a file."""
+    """Returns whether the two sides of a merge set different modes (executable or not) for a file."""
     base, destination, source = (entry and entry.mode for entry in conflict.sides.values())
     return {destination, source} == {FILE, EXECUTABLE} and base not in (destination, source)
 

@@ -45,7 +45,7 @@ _PACK_TYPES = {"commit": 1, "tree": 2, "blob": 3}
 
 
 class UnsafeObjectError(client.GitError):
-    """A new object fails git's checks (fsck). A push of it would be refused too."""
+    """A new git object fails git's integrity checks (fsck). Git would also reject this object in a push."""
 
 
 class Entry(NamedTuple):
@@ -95,7 +95,7 @@ def read_ref(repository: Path, ref: str) -> str:
 
 @contextlib.contextmanager
 def opened(repositories: client.GitRepositories, name: str) -> Iterator[ObjectDatabase]:
-    """Opens the objects of a repository for one thread. Raises RepositoryNotFoundError."""
+    """Opens the git object database of the repository `name`, for use by one thread. Raises RepositoryNotFoundError."""
     path = repositories.path(name)
     environment = command.serving_environment(path, repositories.settings)
     with contextlib.ExitStack() as cleanup:
@@ -128,9 +128,10 @@ class ObjectDatabase:
         return child
 
     def git(self, *arguments: str, given: bytes = b"", codes: Collection[int] = (0,)) -> tuple[int, bytes]:
-        """Runs git with the input `given`. Returns its exit code and output.
+        """Runs git with `given` as its standard input. Returns git's exit code and output.
 
-        Raises GitCommandError unless the code is one of `codes`, and TooLargeError at the limits of this module.
+        Raises GitCommandError unless the exit code is in `codes`. Raises TooLargeError if git exceeds this module's
+        limit for time, output or memory.
         """
         with tempfile.TemporaryFile() as source, tempfile.TemporaryFile() as complaint:
             source.write(given)
@@ -172,7 +173,10 @@ class ObjectDatabase:
     # Reading.
 
     def _read(self, name: str, bytes_max: int) -> tuple[str, str, bytes] | None:
-        """Returns the id, type and content of an object, or None. Raises TooLargeError before it reads too much."""
+        """Returns the id, type and content of the git object `name`; None if it is not found.
+
+        Raises TooLargeError, without reading the content, if the object is larger than `bytes_max`.
+        """
         if name in self._added:
             return name, *self._added[name]
         if self._reader is None:
@@ -200,11 +204,14 @@ class ObjectDatabase:
         return found[2] if found and found[1] == kind else None
 
     def blob(self, oid: str, bytes_max: int) -> bytes | None:
-        """Returns the content of a blob, or None. Raises TooLargeError."""
+        """Returns the content of the blob with the id `oid`; None if there is no such blob.
+
+        Raises TooLargeError if it is larger than `bytes_max`.
+        """
         return self._content(oid, "blob", bytes_max)
 
     def tree(self, oid: str) -> dict[str, Entry]:
-        """Returns the entries of a tree by name; none for an empty `oid`."""
+        """Returns the entries of the Git tree with the object id `oid`, by name. An empty id gives an empty dict."""
         content = self._content(oid, "tree") if oid else b""
         if content is None:
             raise client.GitCommandError(f"{self.path} lacks the tree {oid}; check it with git fsck")
@@ -370,7 +377,7 @@ class TreeEditor:
         folder[rest[-1]] = entry
 
     def delete(self, path: str, *, keep_folder: bool = False) -> None:
-        """Removes what is at a path. A folder that becomes empty is removed too, unless `keep_folder`."""
+        """Removes the file or folder at `path`. Also removes folders that become empty, unless `keep_folder` is set."""
         folders, names = self._folders(path)
         if len(folders) < len(names):
             return

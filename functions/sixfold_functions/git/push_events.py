@@ -79,7 +79,10 @@ class PushEventPublisher:
             return len(moves)
 
     async def before_deletion(self, name: str, refs: Collection[str], who: str, options: Sequence[str] = ()) -> None:
-        """Publishes the pending updates of `refs`, and stores who is about to delete them. Raises BusError."""
+        """Prepares the deletion of `refs` from the repository `name`. Raises BusError.
+
+        Publishes the unpublished updates of these refs as events, and stores that the user `who` deletes the refs.
+        """
         path = self._repositories.path(name)
         async with self._lock(path).held(self._clock):
             published, moves = await asyncio.to_thread(self._unpublished, name, refs)
@@ -141,9 +144,9 @@ def _with_deleter(move: reflog.Move, deletion: Deletion | None) -> reflog.Move:
 
 
 def _read_log(path: Path, known: reflog.Known) -> tuple[str | None, list[reflog.Line]]:
-    """Reads the lines of a reflog that are not yet published as events.
+    """Reads the lines of a reflog that are not yet published as events. `known` says how far it was published.
 
-    Returns the ref's last published commit id, and the new lines. The id is None if the reflog was replaced since then.
+    Returns the ref's last published commit id, and the new lines. The id is None if the reflog file has been replaced.
     """
     start = max(0, known.log_bytes - LOOK_BACK_BYTES)
     try:

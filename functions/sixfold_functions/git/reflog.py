@@ -25,7 +25,7 @@ _OPTIONS = re.compile(rb"options\+((?:[0-9a-f]{2})+)@localhost")
 
 
 class Known(msgspec.Struct, frozen=True):
-    """The position up to which the updates of a ref are published."""
+    """How far the updates of a git ref have been published as events: a position in the ref's reflog."""
 
     commit: str = NO_COMMIT
     """Value of the ref after the last published update."""
@@ -107,9 +107,9 @@ def moves(
 ) -> tuple[list[Move], Known]:
     """Returns the unpublished updates of `ref`, oldest first, and the position to store after publishing them.
 
-    `current` is the ref's value (NO_COMMIT if it does not exist), read before its reflog. `before` is the value in the
-    reflog at offset `known.log_bytes`, or None if the reflog was replaced, for example after a deletion. `lines` are
-    the reflog's lines after that offset.
+    `known` is the position up to which updates are already published, and `lines` has the reflog's lines after it.
+    `before` is the ref's value that the reflog shows at that position; None if the reflog was replaced, for example
+    after a deletion. `current` is the ref's value (NO_COMMIT if the ref does not exist), read before the reflog.
     """
     found: list[Move] = []
     position = known.commit
@@ -146,6 +146,6 @@ def _happened(lines: Sequence[Line], current: str) -> list[Line]:
 
 
 def event_id(repository_id: str, move: Move) -> str:
-    """Returns the id of an update's event. It is the same each time the event is published."""
+    """Returns the id for the event that reports the ref update `move`. The same update always gets the same id."""
     text = f"git.pushed\0{repository_id}\0{move.ref}\0{move.number}\0{move.old}\0{move.new}"
     return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()

@@ -51,12 +51,12 @@ async def update(
 ) -> None:
     """Moves `ref` from `old` to `new` durably, and publishes `git.pushed`. Raises RefusedError and MovedError.
 
-    If `old` is NO_COMMIT, the ref is created. If `new` is NO_COMMIT, it is deleted. The caller must first check IAM's
-    policies and store the object `new`. `change` is the kind of change, for the rules of protected refs. Without it, an
-    update counts as a fast-forward; this is not checked.
+    If `old` is NO_COMMIT, the ref is created. If `new` is NO_COMMIT, the ref is deleted. The caller must first check
+    IAM's policies and store the object `new`. `change` is the kind of change, for the rules of protected refs. If
+    `change` is None, an update is assumed to be a fast-forward, without a check.
 
-    `before` is called after the change is allowed and before the ref moves. If the bus does not take the event, the ref
-    stays moved and the gateway publishes the event later.
+    The callback `before` runs after the change is allowed and before the ref moves. If publishing the event fails, the
+    ref stays moved and the gateway publishes the event later.
     """
     repositories = client.open_repositories(process)
     path = repositories.path(repository)

@@ -33,7 +33,7 @@ PREFIXES = ("/git/{repository}", "/v1/repos/{repository}")
 
 
 class NewRepository(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Body of `POST /git`."""
+    """The body of the HTTP request `POST /git`, which creates a repository."""
 
     name: str
     branch: str = "main"
@@ -41,7 +41,7 @@ class NewRepository(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def routes(gateway: Gateway, settings: GitSettings | None = None) -> Sequence[Route]:
-    """Returns the routes. Repository maintenance and the SSH server start and stop with the gateway."""
+    """Returns git's HTTP routes. Makes repository maintenance and the SSH server start and stop with the gateway."""
     process, limits = gateway.process, settings or GitSettings()
     repositories = client.GitRepositories(process.data_dir, limits)
     publication = PushEventPublisher(repositories, process.require_bus(), process.clock)

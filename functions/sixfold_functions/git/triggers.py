@@ -47,7 +47,7 @@ class Destination(NamedTuple):
 
 
 def destination_of(arn: str) -> Destination | None:
-    """Returns the destination with an ARN; None unless it names a topic or a function of this account."""
+    """Parses the ARN of a trigger's destination. Returns None unless it names a topic or a function of this account."""
     parts = _ARN.fullmatch(arn)
     if parts is None:
         return None

@@ -98,9 +98,10 @@ class Recorder:
         refusal: IamApiError | None = None,
         parameters: Mapping[str, str] | None = None,
     ) -> None:
-        """Records a call by an authenticated session, with its result. Raises IamApiError.
+        """Records an API call that `session` made, with its result, for the audit trail.
 
-        `issued` is the new session if the call created one.
+        `issued` is the new session if the call created one. `refusal` is the error if the call was rejected. Raises
+        IamApiError if the record cannot be published.
         """
         await self.record(
             IamCallRecorded(
@@ -158,9 +159,9 @@ SUMMED = "RefusedCalls"
 
 
 class RejectedCallLog:
-    """Records rejected API calls for the audit trail. One instance per gateway process.
+    """Records rejected API calls for the audit trail. Each gateway process has one such object.
 
-    Calls without a credential are recorded up to a limit per time window. The others are only counted.
+    Calls without a credential are recorded up to a limit per time window. Beyond that limit, they are only counted.
     """
 
     def __init__(self, publish: Callable[[IamCallRecorded], Awaitable[None]], clock: clocks.Clock) -> None:
@@ -172,7 +173,10 @@ class RejectedCallLog:
         self._summing: asyncio.Task[None] | None = None
 
     async def record(self, called: IamCallRecorded) -> None:
-        """Records or counts a rejected call before its response is sent. Raises IamApiError if that fails."""
+        """Records a rejected API call before the response is sent. Raises IamApiError if recording fails.
+
+        Above a rate limit, calls of unknown callers are only counted.
+        """
         if called.principal:
             await self._publish(called)
             return
@@ -228,7 +232,8 @@ class RejectedCallLog:
 class ApiCall:
     """Checks the permissions of one AWS API call, and records the call in the audit trail.
 
-    A handler must call `allow` before it returns any data, and `record` before it changes anything.
+    A handler must call the method `allow` before it returns any data, and the method `record` before it changes
+    anything.
     """
 
     def __init__(self, process: Process, call: Call, recorder: Recorder) -> None:

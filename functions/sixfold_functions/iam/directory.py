@@ -155,7 +155,7 @@ AWS_POLICY_ID = "ANPAAWSMANAGEDPOLICY0"
 def _of_aws(arn: str) -> Managed | None:
     """Returns the managed policy that AWS publishes under `arn`, or None.
 
-    The policy may use condition keys of services that Sixfold does not have. No request has these keys.
+    The policy may use condition keys of AWS services that Sixfold does not have. These keys are never set in a request.
     """
     found = aws_policies.find(arn)
     if found is None:
@@ -195,9 +195,9 @@ class Directory:
     invalid."""
 
     def apply(self, event: object) -> None:
-        """Updates the directory with an event.
+        """Updates the known users, roles, policies and other IAM entities from an event.
 
-        If the event is invalid, removes the old version of the entity and raises InvalidEntryError.
+        If the event is invalid, removes the old version of its entity and raises InvalidEntryError.
         """
         self.changes += not isinstance(event, AccessKeyUsed)
         if isinstance(event, IssuerRegistered):
@@ -270,7 +270,7 @@ class Directory:
         return sorted((each for each in self.groups.values() if user in each.event.members), key=lambda each: each.name)
 
     def attached(self, arns: list[str] | tuple[str, ...]) -> Iterator[Named]:
-        """Yields managed policies by ARN. Raises InvalidEntryError if one is missing."""
+        """Yields the managed policy for each ARN in `arns`. Raises InvalidEntryError if a policy does not exist."""
         for arn in arns:
             found = self.managed_policy(arn)
             if found is None:
@@ -447,5 +447,5 @@ class OpenDirectory:
 
 
 def open_directory(process: Process) -> OpenDirectory:
-    """Creates this process's view of IAM's users, roles and policies. Pass it to `process.resources.get`."""
+    """Creates this process's view of IAM's users, roles and policies. Pass this function to `process.resources.get`."""
     return OpenDirectory(process)

@@ -86,7 +86,7 @@ def routes(gateway: Gateway) -> Sequence[Route]:
 
 
 class InstanceCredentialsService:
-    """Handles requests for instance credentials. One instance per gateway process."""
+    """Handles requests for the credentials of instances (machines). Each gateway process has one such object."""
 
     def __init__(self, process: Process) -> None:
         self._process = process

@@ -121,7 +121,7 @@ def of_kind(spec: str, usage: str, origin: str, multi_region: str) -> Values:
 
 
 def of_key(key: KeyChanged) -> Values:
-    """Returns the condition keys for the spec, usage, origin and multi-Region property of `key`."""
+    """Returns the properties of a KMS key that policy conditions can test: spec, usage, origin and multi-Region."""
     return of_kind(key.spec, key.usage, key.origin, key.multi_region)
 
 
@@ -168,7 +168,7 @@ class DecisionCache:
         return self
 
     def get(self, caller: Hashable, question: Hashable) -> object:
-        """Returns the cached authorization result for `caller` and `question`, or None."""
+        """Returns the cached result of the permission check `question` for `caller`; None if it is not cached."""
         return self._answers.get((caller, question))
 
     def keep(self, caller: Hashable, question: Hashable, answer: object) -> None:
@@ -269,7 +269,7 @@ class Call(NamedTuple):
     service: Service
 
     def get(self, name: str, default: Any = None) -> Any:
-        """Returns a parameter."""
+        """Returns the request's parameter `name`, or `default` if the request does not have it."""
         return self.parameters.get(name, default)
 
 
@@ -292,7 +292,7 @@ def invalid(message: str) -> KmsApiError:
 
 
 def find(call: Call, named: str) -> KeyLookup:
-    """Looks up a key id, alias or ARN. Raises KmsApiError if the format is invalid."""
+    """Looks up the KMS key for `named`: a key id, an alias or an ARN. Raises KmsApiError if its format is invalid."""
     region = call.region
     prefix = key_store.arn_prefix(region.name)
     if named.startswith("arn:") and not named.startswith(prefix):
@@ -319,7 +319,7 @@ def elsewhere(call: Call, what: str = "this resource") -> KmsApiError:
 
 
 def by_id(call: Call, named: str) -> str:
-    """Returns `named` unchanged. Raises KmsApiError if it is an alias and the operation only accepts a key id."""
+    """Checks the key name `named` and returns it. Raises KmsApiError for an alias if the operation accepts no alias."""
     if "alias/" in named and call.operation not in BY_ALIAS:
         raise KmsApiError("NotFoundException", f"Invalid keyId '{named}'")
     return named
@@ -381,7 +381,8 @@ def allowed(call: Call, found: KeyLookup, action: str) -> KeyChanged:
 def allowed_anywhere(call: Call, resource: str = "*", kind: Context | None = None) -> None:
     """Checks the caller's permission for an operation that names no KMS key, such as CreateKey. Raises KmsApiError.
 
-    `resource` is the ARN that a policy must allow. `kind` has more values for its conditions, such as the key spec.
+    `resource` is the ARN that a policy must allow. `kind` holds extra condition keys for the policy, such as the type
+    of the new key.
     """
     action = f"kms:{call.operation}"
     context = {"kms:CallerAccount": (key_store.ACCOUNT,), **tagging(call), **(kind or {})}
@@ -514,7 +515,10 @@ def material(call: Call, key: KeyChanged, version: str = "") -> bytes:
 
 
 def cipher(call: Call, key: KeyChanged, version: str = "") -> ciphertext.Key:
-    """Returns the cipher for `version` of a symmetric key, by default the current version. Raises KmsApiError."""
+    """Returns the cipher of a symmetric key. Raises KmsApiError.
+
+    `version` selects the version of the key's material; the default is the current one.
+    """
     return _unwrapped(key_store.cipher, call, key, version)
 
 

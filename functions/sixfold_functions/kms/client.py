@@ -184,7 +184,7 @@ class KmsClient:
 
     @property
     def caller(self) -> str:
-        """Access key id of the session."""
+        """The access key id of the credentials that this client uses."""
         return self._credentials.access_key_id
 
     def use(self, credentials: Credentials) -> None:
@@ -194,9 +194,9 @@ class KmsClient:
     async def generate_data_key(
         self, key_id: str, context: Mapping[str, str] | None = None, *, number_of_bytes: int = 32
     ) -> DataKey:
-        """Generates a data key that is encrypted under `key_id` with `context`.
+        """Generates a data key. Returns it as plaintext, and also encrypted under the KMS key `key_id`.
 
-        Raises KmsError or NoAnswerError.
+        `context` is the encryption context. Raises KmsError or NoAnswerError.
         """
         recipient = X25519PrivateKey.generate()
         parameters = {"KeyId": key_id, "NumberOfBytes": number_of_bytes, "EncryptionContext": _checked(context)}
@@ -213,10 +213,10 @@ class KmsClient:
         return signed_requests.unseal((await self._ask(request)).sealed_plaintext, recipient, request)
 
     async def create_key(self, *, alias: str = "", description: str = "") -> str:
-        """Creates a key, and `alias` for it if set. Returns the key's ARN. Raises KmsError or NoAnswerError.
+        """Creates a key, with an alias if `alias` is given. Returns the key's ARN. Raises KmsError or NoAnswerError.
 
-        These are two operations, as in AWS KMS. If creating the alias fails, the new key exists without an alias, and
-        the error message contains its ARN.
+        As in AWS KMS, the key and the alias are created by two operations. If the second fails, the new key exists
+        without an alias, and the error message contains the key's ARN.
         """
         arn = (await self._ask(self._signed("CreateKey", {"Description": description}))).key_id
         if not alias:

@@ -81,10 +81,10 @@ class Keys(Protocol):
     async def generate_data_key(
         self, key_id: str, context: Mapping[str, str] | None = None, *, number_of_bytes: int = 32
     ) -> DataKey:
-        """Generates a data key that is encrypted under `key_id` with `context`."""
+        """Generates a data key, which is encrypted with the KMS key `key_id` and the encryption context `context`."""
 
     async def decrypt(self, blob: bytes, context: Mapping[str, str] | None = None, *, key_id: str = "") -> bytes:
-        """Decrypts a blob that was encrypted with `context`."""
+        """Decrypts the KMS ciphertext `blob`. `context` is the encryption context with which it was encrypted."""
 
 
 @dataclass
@@ -188,10 +188,10 @@ class DataKeyCache:
         use: Callable[[_Entry], bool],
         ask: Callable[[], Awaitable[DataKey]],
     ) -> DataKey:
-        """Requests a data key from KMS with `ask`, stores it, and counts its first use.
+        """Gets a data key from KMS by calling `ask`, caches it under `name`, and counts its first use by calling `use`.
 
-        Completes the future `mine` at the end, also after an error. Other tasks that need the same data key wait for
-        that future, and then check the cache again.
+        `mine` is a future on which other tasks wait if they need the same data key. This method completes it at the
+        end, also after an error. The waiting tasks then check the cache again.
         """
         begun_s = self._clock.monotonic()
         try:

@@ -86,7 +86,10 @@ After this time, no running request still uses the old key.
 
 
 class Seen(NamedTuple):
-    """The facts that decide whether a domain key (it encrypts stored key material) must be replaced or destroyed."""
+    """The facts that decide whether a domain key must be replaced or destroyed.
+
+    A domain key encrypts the stored key material of KMS keys.
+    """
 
     deleted_ms: int
     """Time of the last deletion of a key; -1 if there was none."""
@@ -102,8 +105,9 @@ class Seen(NamedTuple):
 def turned(found: file_format.Root, clear: Clear, seen: Seen, new_key: bytes) -> tuple[file_format.Root, Clear]:
     """Takes the next step in replacing the domain key, which encrypts stored key material, if a step is due.
 
-    After a KMS key was deleted, adds `new_key`. When no material needs the older keys any more, removes them. `found`
-    and `clear` are the encrypted and the unencrypted part of the root key file. Returns both, changed or not.
+    After a KMS key was deleted, `new_key` is added as a domain key. Older domain keys are removed when no material
+    needs them. `found` is the encrypted part of the root key file, and `clear` is the unencrypted part. Returns both
+    parts, changed or not.
     """
     if len(found.epochs) > 1:
         if seen.stale or seen.now_ms < clear.epoch_since_ms + GRACE_MS:
@@ -118,7 +122,7 @@ def turned(found: file_format.Root, clear: Clear, seen: Seen, new_key: bytes) ->
 
 
 async def turn(data_dir: Path, ring: KeyStore, domain: DomainKeys, now_ms: int) -> Clear:
-    """Takes the next step in replacing the domain key, which encrypts stored key material, if a step is due.
+    """Takes the next step in the rotation of the domain key, if one is due. The domain key encrypts key material.
 
     Writes the result to the root key file in `data_dir`, and returns the unencrypted part of that file. Several
     processes can call this at the same time. Raises RootKeyError.
@@ -153,8 +157,9 @@ def rotated(
 ) -> tuple[file_format.Root, Clear]:
     """Returns the content of the root key file after a rotation of the root key: (encrypted part, plain part).
 
-    Also adds a new domain key (it encrypts key material), unless the last replacement of the domain key is unfinished.
-    With several zones, only the home zone adds the key, and it is not used until all zones have it.
+    `found` and `clear` are these two parts before the rotation. A new domain key (a key that encrypts key material) is
+    added, unless the previous replacement of the domain key is unfinished. With several zones, only the home zone adds
+    the new key, and the key is not used until all zones have it.
     """
     after = found
     if len(found.epochs) == 1 and not replication.is_copy(data_dir):

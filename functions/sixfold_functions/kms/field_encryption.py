@@ -53,7 +53,10 @@ class Settings:
 
 
 def settings(environment: Mapping[str, str]) -> Settings:
-    """Reads the settings from `environment`. Raises UsageError if only one of role and token file is set."""
+    """Reads the settings for field encryption from environment variables.
+
+    Raises UsageError if a role is set without a token file, or a token file without a role.
+    """
     found = {name: environment.get(PREFIX + name, "") for name in VARIABLES}
     role, token_file = found["ROLE"], found["TOKEN_FILE"]
     if bool(role) != bool(token_file):

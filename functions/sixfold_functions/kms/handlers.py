@@ -146,16 +146,16 @@ _TYPES: dict[str, type[Change]] = {cls.__name__: cls for cls in (KeyChanged, Ali
 
 
 class UncommittedChanges:
-    """Recent changes by the requests in one partition: the latest one for each key, alias and grant.
+    """Remembers the latest change that the requests of one partition made to each KMS key, alias and grant.
 
-    The next requests need them, because they may not be in the topic `kms.keys` yet.
+    These changes may not be in the topic `kms.keys` yet, but the next requests must already see them.
     """
 
     def __init__(self, table: Table) -> None:
         self._table = table
 
     async def changes(self) -> list[Change]:
-        """Returns the recent changes of KMS keys, aliases and grants, which may not be in `kms.keys` yet."""
+        """Returns the recent changes of keys, aliases and grants, which may not be in the topic `kms.keys` yet."""
         rows = [row for name, row in await self._table.items() if name.startswith(_CHANGE_PREFIX)]
         return [msgspec.convert(data, _TYPES[kind]) for kind, _, data in rows]
 

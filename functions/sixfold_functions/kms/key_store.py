@@ -58,7 +58,10 @@ def key_arn(key: KeyChanged) -> str:
 
 
 def entry(region: str, name: str) -> str:
-    """Returns the record key in `kms.keys` for a key (`key/<id>`), an alias or a grant."""
+    """Returns the Kafka record key under which a KMS key, alias or grant is stored in the topic `kms.keys`.
+
+    For a KMS key, `name` is `key/<id>`.
+    """
     return name if region == REGION else f"{region}/{name}"
 
 
@@ -108,7 +111,7 @@ class Region:
                 self.uses[event.key_id] = event
 
     def find(self, named: str) -> KeyLookup:
-        """Looks up a key id, an alias or an ARN."""
+        """Looks up a KMS key of this region. `named` is a key id, an alias or an ARN."""
         prefix = arn_prefix(self.name)
         local = named.removeprefix(prefix)
         if local.startswith("alias/"):
@@ -224,9 +227,9 @@ class KeyStore:
 
     @property
     def lost_epoch(self) -> int:
-        """Returns the number of the newest domain key that encrypted imported key material which is now deleted.
+        """Returns the highest epoch in which imported key material was encrypted that has since been deleted, or 0.
 
-        It is 0 if there is no such material. Domain keys encrypt stored key material; their numbers are called epochs.
+        An epoch is the number of a domain key. Domain keys are KMS's internal keys that encrypt stored key material.
         """
         return max((region.lost_epoch for region in self._regions.values()), default=0)
 
@@ -258,9 +261,9 @@ def unwrap(domain: DomainKeys, key: KeyChanged, version: str) -> bytes:
 
 
 def opened(domain: DomainKeys, given: bytes, context: Mapping[str, str]) -> bytes:
-    """Decrypts `given`, which was encrypted with a domain key (a key that encrypts stored key material).
+    """Decrypts the bytes `given`, which were encrypted with a domain key (a key that encrypts stored key material).
 
-    Raises ciphertext.InvalidBlobError if that key was destroyed, or if the data or `context` is wrong.
+    Raises ciphertext.InvalidBlobError if that domain key was destroyed, or if the bytes or `context` are wrong.
     """
     epoch = epoch_of(given)
     opens = domain.key if epoch == domain.epoch else domain.older.get(epoch)
@@ -334,14 +337,14 @@ def facts_of(key: KeyChanged, version: str) -> MaterialInfo:
 
 
 def told(key: KeyChanged, version: str, facts: MaterialInfo) -> KeyChanged:
-    """Returns a copy of `key` in which `facts` is the metadata of the key material `version`."""
+    """Returns a copy of `key` in which the metadata of one version of its key material is set to `facts`."""
     return replace(key, version_facts={**key.version_facts, version: msgspec.json.encode(facts).decode()})
 
 
 def id_of(secret: bytes, key_id: str, material: bytes) -> str:
-    """Returns the version id of imported material. It depends only on the bytes and the key.
+    """Returns the id of imported key material. The same material in the same KMS key always gets the same id.
 
-    The id is stored even after the material was deleted. It is an HMAC with a secret that is derived from the root key,
+    The id stays stored after the material was deleted. It is an HMAC with `secret`, which is derived from the root key,
     so that nobody can use the id to guess weak material.
     """
     return hmac.digest(secret, _LABEL + key_id.encode() + b"\0" + material, "sha256")[:16].hex()
@@ -374,7 +377,7 @@ def without(key: KeyChanged, version: str) -> KeyChanged:
 
 
 def lapsed(key: KeyChanged, now_ms: int) -> KeyChanged:
-    """Returns `key` without its expired imported material; the same object if nothing has expired."""
+    """Returns a copy of `key` without the imported key material that has expired, or `key` itself if none has."""
     if key.origin != EXTERNAL:
         return key
     for version in key.versions:

@@ -1,8 +1,8 @@
-"""The KMS API at the gateway. Read operations are answered here; changes are requests to `kms.serve`.
+"""The KMS API at the gateway. It answers read operations itself, and sends changes to the function `kms.serve`.
 
-Every call is recorded in `kms.calls` or `kms.requests` before its response is sent; if that fails, the call is
-rejected. The keys that this process knows are at most `FRESH_S` old, and up to date after a change that it has
-requested.
+Every call is recorded in the topic `kms.calls` or `kms.requests` before its response is sent. If recording fails, the
+call is rejected. This process's copy of the keys is at most `engine.FRESH_S` seconds old, and always includes the
+changes that this process has requested.
 """
 
 from __future__ import annotations
@@ -158,9 +158,9 @@ class KeyService:
         return aws_json.outcome(call.operation, answer.result)
 
     async def _ask(self, request: KeyRequested, authenticated: AuthenticatedSession, engine: KeyEngine) -> KeyReplied:
-        """Sends `request` to the function `kms.serve`, and returns the reply.
+        """Sends `request` to the function `kms.serve`, and returns the reply. Raises KmsError or KmsApiError.
 
-        Before it returns, this process reads the changes that the request made. Raises KmsError or KmsApiError.
+        Before returning, updates this process's view of the KMS keys with the changes that the request made.
         """
         asker = await self._listening()
         answer = await asker.ask(engine.signed(request, authenticated), authenticated.secret)

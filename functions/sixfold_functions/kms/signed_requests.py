@@ -1,8 +1,8 @@
-"""Validates and performs signed requests to `kms.serve`, and encrypts data keys in replies.
+"""Validates and performs signed requests to the function `kms.serve`, and encrypts data keys in replies.
 
-The checks are in this order: session, signature, expiration of the session, age of the request, partition, repetition,
-parameters, permission, key, key state, ciphertext. `engine.py` and `handlers.py` make the checks before the parameters;
-`authorization.py` and `operations/` make those after.
+The checks are in this order. First, `engine.py` and `handlers.py` check the session, the signature, the session's
+expiration, the request's age, its partition, and whether it is a repetition. After the parameters are checked,
+`authorization.py` and `operations/` check the permission, the key, the key's state and the ciphertext.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ def is_signed(secret: str, request: KeyRequested) -> bool:
 
 
 def prove(secret: str, request: KeyRequested, answer: KeyReplied) -> bytes:
-    """Returns the signature of a reply to `request`."""
+    """Signs `answer`, the reply to `request`, with `secret`. Returns the signature."""
     body = encryption_context.record(
         _ANSWER,
         (
@@ -94,7 +94,7 @@ def prove(secret: str, request: KeyRequested, answer: KeyReplied) -> bytes:
 
 
 def proven(secret: str, request: KeyRequested, answer: KeyReplied) -> KeyReplied:
-    """Returns a copy of the reply `answer` that is signed with `secret`, as a reply to `request`."""
+    """Returns a copy of `answer` with a signature made with `secret`. The signature ties the reply to `request`."""
     return msgspec.structs.replace(answer, proof=prove(secret, request, answer))
 
 
@@ -155,7 +155,7 @@ def check_signature(request: KeyRequested, caller: Caller) -> None:
 
 
 def check_fresh(request: KeyRequested, now_ms: int) -> None:
-    """Raises KmsApiError if the request was signed more than `FRESH_MS` before or after `now_ms`."""
+    """Raises KmsApiError if the time of the request's signature differs from `now_ms` by more than five minutes."""
     if abs(now_ms - request.signed_at_ms) > FRESH_MS:
         raise KmsApiError(
             "RequestExpiredException",

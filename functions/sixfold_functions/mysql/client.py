@@ -47,7 +47,7 @@ class DatabaseStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def servers_of(process: Process, database: DatabaseDefined) -> list[DatabaseServerReported]:
-    """Returns the last report of each server. A primary that another one has replaced has the role `stopped`."""
+    """Returns the last report of each server of `database`. A replaced primary is given the role `stopped`."""
     reports, now_ms = await topics.last_reports(process, database.name), clocks.now_ms(process.clock)
     recent = {name: each for name, each in reports.items() if now_ms - each.at_ms <= SILENT_MS}
     epoch = max((each.epoch for each in recent.values()), default=0)
@@ -56,12 +56,12 @@ async def servers_of(process: Process, database: DatabaseDefined) -> list[Databa
 
 
 def primary_of(servers: list[DatabaseServerReported]) -> DatabaseServerReported | None:
-    """Returns the primary in a list that `servers_of` returned, or None."""
+    """Returns the server in `servers` whose role is primary; None if there is none."""
     return next((each for each in servers if each.role == election.PRIMARY), None)
 
 
 async def status(process: Process, database: DatabaseDefined) -> DatabaseStatus:
-    """Returns the state of `database`. It takes a second if a storage node is down."""
+    """Returns the state of `database`. The call takes a second if a storage node is down."""
     async with volumes.VolumeClient(
         process.require_bus(), registry=process.registry, volume=database.volume, clock=process.clock
     ) as client:
@@ -90,9 +90,9 @@ async def statuses(process: Process) -> list[DatabaseStatus]:
 async def wait_for_primary(
     process: Process, database: DatabaseDefined, *, timeout_s: float, server: str = "", since_ms: int = 0
 ) -> DatabaseServerReported:
-    """Waits until the database has a primary, or until `server` is the primary. Raises DatabaseError after `timeout_s`.
+    """Waits until the database has a primary. If `server` is given, waits until that server is the primary.
 
-    Reports before `since_ms` do not count.
+    Status reports that the servers sent before the time `since_ms` are ignored. Raises DatabaseError after `timeout_s`.
     """
     deadline_s = process.clock.monotonic() + timeout_s
     while True:

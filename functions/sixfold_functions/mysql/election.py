@@ -30,7 +30,7 @@ PREFERENCE_REPORTS = 120
 
 
 class Election:
-    """What the server `name` knows about the `servers` of its database."""
+    """One database server's view of the election of the primary: the other servers' reports, and which server leads."""
 
     def __init__(self, name: str, servers: Sequence[str], failover_ms: int) -> None:
         self.name = name

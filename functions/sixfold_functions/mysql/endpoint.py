@@ -55,7 +55,7 @@ class Routes:
         }
 
     def is_deposed(self, server: str) -> bool:
-        """Whether `server` is no longer valid as the primary: it has another role, or a newer writer has the volume."""
+        """Whether `server` is no longer the primary: it has another role, or a newer writer took over the volume."""
         report = self._reports[server][0] if server in self._reports else None
         return report is None or report.role != election.PRIMARY or report.epoch < self._epoch
 

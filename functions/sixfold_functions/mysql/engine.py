@@ -59,7 +59,10 @@ _PR_SET_PDEATHSIG = 1
 
 
 def programs() -> debian.Programs:
-    """Returns MariaDB's programs. Fetches Debian's if the machine has none. Blocks. Raises PackageError."""
+    """Finds MariaDB's programs. If the machine has none, downloads them from Debian's packages.
+
+    This call blocks. Raises PackageError.
+    """
     own = debian.Programs()
     with contextlib.suppress(debian.PackageError):
         own.path("mariadb-install-db")
@@ -135,7 +138,7 @@ class Engine:
 
     @property
     def admin(self) -> protocol.Connection:
-        """The operator's connection to the running server, for one task at a time."""
+        """The administrator's SQL connection to the running MariaDB. Only one task may use it at a time."""
         assert self._admin is not None, "start the engine first"
         return self._admin
 
@@ -292,12 +295,12 @@ class Engine:
     # -- roles ----------------------------------------------------------------------------------------------------
 
     async def gtid(self) -> Gtid:
-        """Returns the server's last transaction, replicated or its own."""
+        """Returns the GTID of the server's last transaction, whether the server replicated it or executed it itself."""
         positions = await self.admin.values("SELECT @@gtid_slave_pos, @@gtid_binlog_pos")
         return max(map(binlog.parse_gtid, positions), key=lambda gtid: gtid.sequence)
 
     async def replicate(self, address: tuple[str, int], user: str, password: str) -> None:
-        """Makes the server follow the binlog server at `address`, from its last transaction on."""
+        """Makes this server replicate from the binlog server at `address`, after its own last transaction."""
         ca_file = self.folder / "ca.pem"
         ca_file.write_bytes(self._keys.ca_pem)
         await self.admin.execute(
@@ -335,7 +338,7 @@ class Engine:
         await self.admin.execute("STOP SLAVE", "RESET SLAVE ALL")
 
     async def _unblock(self) -> None:
-        """Closes the connections of all clients if replication waits for a lock, which a client could hold forever."""
+        """Closes all client connections if replication waits for a lock. A client could hold that lock forever."""
         sessions = await self.admin.query("SELECT id, user, state FROM information_schema.processlist")
         is_blocked = any(each["user"] == "system user" and each["state"].endswith(" lock") for each in sessions)
         if is_blocked or await self.admin.query("SELECT 1 FROM information_schema.innodb_lock_waits LIMIT 1"):

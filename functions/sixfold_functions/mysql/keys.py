@@ -51,7 +51,10 @@ class Keys:
         return salt + AESGCM(self.derive(purpose, salt)).encrypt(bytes(12), plaintext, None)
 
     def unseal(self, purpose: str, sealed: bytes) -> bytes:
-        """Reverses `seal`. Raises DatabaseError if `sealed` was changed, or made with another key or purpose."""
+        """Decrypts data that the method `seal` has encrypted.
+
+        Raises DatabaseError if the data was changed, or was encrypted with another key or for another purpose.
+        """
         try:
             return AESGCM(self.derive(purpose, sealed[:SALT_BYTES])).decrypt(bytes(12), sealed[SALT_BYTES:], None)
         except InvalidTag:
@@ -86,7 +89,7 @@ class Keys:
         )
 
     def server_pem(self, hosts: Iterable[str]) -> bytes:
-        """Returns a new private key and its certificate for loopback and `hosts`."""
+        """Returns a new private key and its TLS certificate, as PEM. The certificate covers localhost and `hosts`."""
         key, names = ec.generate_private_key(ec.SECP256R1()), dict.fromkeys(("localhost", "127.0.0.1", *hosts))
         certificate = self._certificate("127.0.0.1", key, x509.SubjectAlternativeName(map(_host_name, names)))
         encoding, form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
@@ -122,9 +125,9 @@ def memory_file(content: bytes) -> Iterator[int]:
 
 
 def provider(process: Process, origin: str) -> volumes.KeyProvider:
-    """Returns the provider that gets the data key of the database `origin` from KMS.
+    """Returns the object that gets a database's data key from KMS. `origin` is the name of the database.
 
-    It calls KMS with the same IAM role as volumes do.
+    The object calls KMS with the same IAM role as volumes do.
     """
     settings = volumes.key_settings(process.options, os.environ)
     return volumes.KeyProvider(process, settings, label=f"database {origin}", context={"database": origin})

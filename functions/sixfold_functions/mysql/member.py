@@ -54,7 +54,7 @@ async def first(*work: Coroutine[Any, Any, T]) -> T:
 
 
 class Feed:
-    """Sends the volume's transactions to this process's MariaDB ("the engine"), as a binlog server at `host`.
+    """A binlog server at `host` that sends the volume's transactions to the MariaDB server that this process runs.
 
     It remembers what it has sent, to measure the replication lag.
     """
@@ -87,7 +87,7 @@ class Feed:
             raise self._refusal
 
     def lag_ms(self, applied: Gtid, now_ms: int) -> int:
-        """Returns the age of the oldest transaction that was sent to the engine and comes after `applied`."""
+        """Returns the age of the oldest transaction that was sent to MariaDB and comes after the GTID `applied`."""
         while self._sent and self._sent[0][0] <= applied.sequence:
             self._sent.popleft()
         return max(now_ms - self._sent[0][1], 0) if self._sent else 0
@@ -133,9 +133,10 @@ class Member:
             self.logger.info("new role", action="mysql.server.role", role=self.report.role, gtid=self.report.gtid)
 
     async def run(self, serve: Callable[[], Awaitable[None]]) -> None:
-        """Takes part in the election and serves the binlog until the process stops.
+        """Takes part in the election of the primary, and serves the binlog, until the process stops.
 
-        Meanwhile, calls `serve` again each time it ends. `serve` must return soon after the process is asked to stop.
+        It also runs the callback `serve`, and restarts the callback whenever it ends. The callback must return soon
+        after the process is asked to stop.
         """
         await first(self._serve(serve), self._publish(), self._listen(), self.feed.run())
         with contextlib.suppress(BusError, TimeoutError):
@@ -201,9 +202,10 @@ class Member:
         await self._until(lambda: self.election.preferred)
 
     async def lead(self, work: Callable[[Recorder], Coroutine[Any, Any, None]]) -> None:
-        """Takes over the volume, so that no earlier primary can commit, and calls `work`. Waits for a quorum.
+        """Makes this server the volume's writer, so that no earlier primary can commit, and then calls `work`.
 
-        Raises StaleWriterError or DatabaseError if another server takes over.
+        The takeover waits for a quorum of storage nodes. Raises StaleWriterError or DatabaseError if another server
+        takes over the volume.
         """
         async with self._writer() as writer:
             while True:

@@ -90,7 +90,10 @@ class Check(msgspec.Struct, frozen=True):
 
 
 def check(name: str, is_met: bool, found: str, why: str, mend: str, *, required: bool = True) -> Check:
-    """Returns a `Check` with the state "ok" if `is_met`. Otherwise it is "failed", or "warning" if not `required`."""
+    """Builds the result of one check of a database server. Its state is "ok" if `is_met` is True.
+
+    Otherwise the state is "failed", or only "warning" if `required` is False.
+    """
     return Check(name, "ok" if is_met else "failed" if required else "warning", found, why, "" if is_met else mend)
 
 
@@ -283,9 +286,9 @@ class Promise:
         """Commits up to this sequence number may have returned without the recorder's acknowledgement."""
 
     def problems(self, state: State, durable: Gtid) -> list[str]:
-        """Returns the reasons why a commit could be lost, given the server's newest `state`.
+        """Returns the reasons why a commit on the MariaDB server could be lost, given the server's newest `state`.
 
-        `durable` is the last durable transaction. It must be read after `state`.
+        `durable` is the GTID of the last durable transaction. The caller must read `state` first, and `durable` second.
         """
         found = [
             f"{each.name}: {each.found} ({each.why}). {each.mend}" for each in checks_of(state) if each.state != "ok"
@@ -319,7 +322,7 @@ async def connected(server: ExternalPrimary, password: str) -> AsyncIterator[pro
 
 @contextlib.asynccontextmanager
 async def answering() -> AsyncIterator[None]:
-    """Raises ProtocolError if the block takes longer than `ANSWER_S`."""
+    """Context manager that raises ProtocolError if its body waits more than `ANSWER_S` seconds for the server."""
     try:
         async with asyncio.timeout(ANSWER_S):
             yield
@@ -328,10 +331,10 @@ async def answering() -> AsyncIterator[None]:
 
 
 async def read_log(log: Log, after: Gtid, last: Gtid) -> tuple[bytes, bool]:
-    """Reads the transactions in `log` from the one that follows the GTID `after` to the GTID `last`.
+    """Reads the transactions in `log` that follow the GTID `after`, up to and including the GTID `last`.
 
-    Reading stops at the end of the record in which `last` ends. Returns the last binlog event, and whether any
-    transaction was a single statement, such as DDL.
+    Reading stops at the end of the log record that completes the transaction `last`. Returns the last binlog event that
+    was read, and whether any transaction was a single statement, such as DDL.
     """
     event, has_statement, done = b"", False, asyncio.Event()
 
@@ -352,9 +355,9 @@ async def read_log(log: Log, after: Gtid, last: Gtid) -> tuple[bytes, bool]:
 
 
 async def _last_event(server: protocol.Connection, after: Gtid, last: Gtid) -> bytes:
-    """Returns the last event of the transaction `last` in the binlog of `server`; empty if it is not there.
+    """Returns the last binlog event of the transaction `last`. Returns empty bytes if `server` does not have it.
 
-    The connection cannot be used afterwards.
+    Reading starts after the transaction `after`. The connection `server` cannot be used afterwards.
     """
     await server.execute(
         f"SET @master_binlog_checksum='CRC32', @mariadb_slave_capability=4, @slave_connect_state='{after}'"
@@ -418,7 +421,8 @@ class Protector:
     async def _record(self, recorder: Recorder) -> None:
         """Stores the external server's binlog in the volume, and reconnects after each error.
 
-        It is never cancelled while we are the volume's writer, because a cancelled append could still become durable.
+        This task is never cancelled while this process is the volume's writer, because a cancelled append could still
+        become durable.
         """
         while True:
             try:
@@ -438,9 +442,9 @@ class Protector:
     async def _verify(self, recorder: Recorder) -> None:
         """Raises PositionError unless the external server has the last transaction that is durable in the volume.
 
-        If the volume's log is empty, it begins at the server's position instead. GTIDs alone prove nothing, because a
-        server that has lost transactions reuses their GTIDs. So this compares the transaction's last binlog event,
-        which has the time, the position in the file and the XID.
+        If the volume's log is empty, recording begins at the server's position instead. GTIDs alone prove nothing,
+        because a server that has lost transactions reuses their GTIDs. So this compares the transaction's last binlog
+        event, which has the time, the position in the file and the XID.
         """
         log, last, ours = self._member.log, recorder.gtid, b""
         self._problems = ["has not checked the server yet"]

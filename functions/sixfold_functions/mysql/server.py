@@ -33,7 +33,7 @@ FAILURES_MAX = 3
 
 
 class Server:
-    """Runs one MariaDB server of a database: first as a replica, and as the primary if `member` wins the election."""
+    """Runs one MariaDB server of a database. It starts as a replica, and becomes the primary if it is elected."""
 
     def __init__(self, member: Member, programs: debian.Programs) -> None:
         self._member = member
@@ -46,7 +46,7 @@ class Server:
         """Whether no commit waits, so that MariaDB may shut down in an orderly way."""
 
     async def serve(self) -> None:
-        """Runs MariaDB until it fails, it gives the primary role to another server, or this process stops.
+        """Runs MariaDB until MariaDB fails, this server hands the primary role to another one, or this process stops.
 
         Raises SixfoldError or OSError.
         """

@@ -22,7 +22,7 @@ Options = list[dict[str, str]]
 
 
 async def databases(bus: Bus, registry: TypeRegistry) -> Options:
-    """Lists the processes to start, one for each database, as their command-line options."""
+    """Returns the command-line options for one process per database."""
     return [{"database": name} for name in await topics.definitions(bus, registry)]
 
 

@@ -41,7 +41,7 @@ def folder_of(data_dir: Path, name: str) -> Path:
 
 
 def is_volume(volume: str) -> bool:
-    """Whether `volume` has the name of a database's volume."""
+    """Whether the name `volume` has the form of a MySQL database volume, such as `mysql-shop`."""
     return re.match(r"mysql\d*-", volume) is not None
 
 
@@ -74,7 +74,10 @@ async def definitions(bus: Bus, registry: TypeRegistry, *, deleted: bool = False
 
 
 async def definition(process: Process, name: str) -> DatabaseDefined:
-    """Returns the database `name`, or the only one for an empty name. Raises UsageError."""
+    """Returns the settings of the database `name`. The name may be empty if there is only one database.
+
+    Raises UsageError if the database is not found.
+    """
     found = await definitions(process.require_bus(), process.registry)
     if not name and len(found) == 1:
         return next(iter(found.values()))
@@ -122,7 +125,10 @@ async def hear_servers(process: Process, name: str) -> AsyncIterator[Event]:
 
 
 async def last_reports(process: Process, name: str) -> dict[str, DatabaseServerReported]:
-    """Returns the last report of each server. It reads only the newest records, so a long-silent server is missing."""
+    """Returns the last status report of each server of the database `name`.
+
+    Only the newest records are read, so a server that has not reported for a long time is missing.
+    """
     bus, partition = process.require_bus(), TopicPartition(servers_topic(name).name, 0)
     await bus.create_topics([servers_topic(name)])
     start, end = await bus.offsets(partition)

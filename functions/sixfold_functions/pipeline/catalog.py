@@ -19,7 +19,10 @@ from sixfold_functions.pipeline.model import GIT_PROVIDERS, Action, Declaration
 
 
 def arn_of(name: str) -> str:
-    """Returns the ARN of a pipeline, or of `<pipeline>/<stage>/<action>`, for policies. Its region is the system's."""
+    """Returns the ARN that policies use for `name`, which is a pipeline's name or `<pipeline>/<stage>/<action>`.
+
+    The ARN has the system's own region.
+    """
     return f"arn:aws:codepipeline:{account.REGION}:{account.ACCOUNT}:{name}"
 
 
@@ -40,7 +43,8 @@ class Catalog(Documents):
     def source_of(self, action: Action) -> tuple[str, str]:
         """Returns the local repository and the branch from which a pipeline's source action gets its commit.
 
-        The repository is empty if the action's source is not git, or if its remote repository is not connected.
+        The repository's name is "" if the source is not git, or is a remote repository that is not connected to
+        Sixfold.
         """
         given = action.configuration
         if action.provider not in GIT_PROVIDERS:

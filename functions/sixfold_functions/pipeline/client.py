@@ -67,7 +67,7 @@ class History:
         return [each for _, each in sorted(self._pipelines.items()) if each.defined]
 
     def pipeline(self, name: str) -> Pipeline:
-        """Returns the state of the pipeline `name`. For an unknown name, returns an empty state with `defined` = 0."""
+        """Returns the state of the pipeline `name`. If no such pipeline exists, returns an empty state."""
         return self._pipelines.get(name) or Pipeline(name=name)
 
     def execution(self, pipeline: str, execution: str) -> Execution | None:
@@ -81,7 +81,7 @@ class History:
         return sorted(found, key=lambda each: -each.number)
 
     def active(self) -> Iterator[Execution]:
-        """Yields the executions of all pipelines that have not ended."""
+        """Yields each execution that has not ended yet, for all pipelines."""
         for pipeline in self.pipelines():
             yield from filter(None, (self.execution(pipeline.name, each) for each in pipeline.active))
 
@@ -125,10 +125,10 @@ async def _open_requests(process: Process) -> _Requests:
 async def send(
     process: Process, request: PipelineDefined | PipelineTriggered | PipelineSignalled | ActionReported
 ) -> History:
-    """Sends a request to a pipeline, and waits until its effect is visible. Returns the history of executions.
+    """Sends a request to a pipeline, and returns the history of executions as soon as it shows the request's effect.
 
-    The pipeline catalog also shows the effect by then. Raises RefusedError, or NotAnsweredError after `ANSWER_S`
-    seconds.
+    Also waits until the stored pipeline definition is up to date. Raises RefusedError, or NotAnsweredError after
+    `ANSWER_S` (30) seconds.
     """
     deadline_s = process.clock.monotonic() + ANSWER_S
     late = NotAnsweredError(

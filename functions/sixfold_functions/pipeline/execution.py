@@ -101,10 +101,10 @@ def diagram() -> str:
 
 
 class Machine:
-    """The state machine of one pipeline. An instance handles one event.
+    """The state machine of one pipeline. A new `Machine` is created for each event.
 
-    It changes the state in place and collects new events. `executions` has the active executions, and any others that
-    the event may need (see `requests.needed`).
+    The machine changes the pipeline's state in place and collects the events to publish. Its argument `executions` has
+    the active executions, and any others that the event may need (see the function `requests.needed`).
     """
 
     def __init__(
@@ -142,7 +142,7 @@ class Machine:
         self._announce(execution)
 
     def move(self, execution: Execution, cause: Cause) -> None:
-        """Changes the phase of an execution as `TRANSITIONS` says."""
+        """Moves `execution` to the phase that the table `TRANSITIONS` gives for its current phase and `cause`."""
         old, status = execution.phase, execution.status
         execution.phase = new = TRANSITIONS[old, cause]
         execution.changed_at_ms = self.now_ms
@@ -243,10 +243,10 @@ class Machine:
         return None if any(each.status == IN_PROGRESS for each in execution.runs) else Cause.DRAINED
 
     def _check(self, execution: Execution, kind: str) -> str | None:
-        """Checks the conditions of the execution's current stage. `kind` selects them, for example those before entry.
+        """Checks the conditions of the execution's current stage. `kind` is: before entry, on success or on failure.
 
-        Returns None while their rules still run, and "" if all rules pass. If a rule fails, returns the field `result`
-        of that rule's condition.
+        Returns None while the conditions' rules still run, and "" if all rules pass. If a rule fails, returns what its
+        condition says to do, for example `FAIL` or `SKIP`.
         """
         stage = execution.stage
         states, conditions = execution.stages[stage.name].conditions, stage.conditions(kind).conditions
@@ -278,7 +278,10 @@ class Machine:
         self.add(self.rollback(target, failed.stage.name, new_id, "AutomatedRollback", failed.id))
 
     def rollback(self, target: Execution, stage: str, new_id: str, trigger: str, detail: str) -> Execution:
-        """Returns a new execution that runs one stage again with the artifacts and variables of `target`."""
+        """Returns a new execution that runs `stage` again, with the artifacts and variables of an earlier execution.
+
+        `target` is that earlier execution.
+        """
         names = [each.name for each in target.declaration.stages]
         earlier = names[: names.index(stage)]
         return msgspec.structs.replace(
@@ -361,9 +364,9 @@ class Machine:
         self._announce(execution, run.stage, run)
 
     def interrupt(self, execution: Execution, run: Run, status: str, reason: str) -> None:
-        """Ends `run`, a pipeline action or rule that may still be working, with `status`.
+        """Ends `run`, a pipeline action or rule that may still be working, and sets its status to `status`.
 
-        If it is a deployment, this requests its stop. A build stops by itself when it sees the status.
+        If `run` is a deployment, it is asked to stop. A build needs no such request: it stops when it sees the status.
         """
         self.end(execution, run, status, reason)
         if execution.action_of(run).provider == "CodeDeploy":
@@ -452,9 +455,9 @@ _STEPS: Mapping[Phase, Callable[[Machine, Execution], Cause | None]] = {
 
 
 def discard(execution: Execution, mode: str) -> None:
-    """Discards runs of the current stage, so that a retry repeats them.
+    """Discards the results of the actions and rules in the current stage, so that a retry runs them again.
 
-    The mode `ALL_ACTIONS` discards all runs. Other modes keep the successful ones.
+    The mode `ALL_ACTIONS` discards all results. Other modes keep the successful ones.
     """
     name = execution.stage.name
     for run in execution.runs:

@@ -115,9 +115,9 @@ class _Rows:
         return Machine(pipeline, await self._get(f"{name}#", Declaration), executions, clock.now_ms(self._ctx.clock))
 
     async def store(self, machine: Machine, request: requests.Request) -> None:
-        """Stores and publishes what has changed.
+        """Stores and publishes the changes that `request` made to a pipeline and its executions.
 
-        The pipeline's row comes last, so a reader that sees it has already seen its executions.
+        The pipeline's row is written last, so a reader that sees this row has already seen the rows of the executions.
         """
         name, before, pipeline = self._name, self._before, machine.pipeline
         if pipeline.defined != before.defined:

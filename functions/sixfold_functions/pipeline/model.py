@@ -121,7 +121,10 @@ class Rule(_Declared, frozen=True, kw_only=True):
 
 
 class Condition(_Declared, frozen=True, kw_only=True):
-    """Rules that run together. If one fails, `result` is applied: `FAIL`, `SKIP`, `ROLLBACK` or `RETRY`."""
+    """A stage's rules that run together. The field `result` says what happens if one of them fails.
+
+    Its value is `FAIL`, `SKIP`, `ROLLBACK` or `RETRY`.
+    """
 
     result: str = "FAIL"
     rules: list[Rule] = []
@@ -152,14 +155,15 @@ class Stage(_Declared, frozen=True, kw_only=True):
 
     @property
     def can_roll_back(self) -> bool:
-        """Whether one of its conditions has the result `ROLLBACK`."""
+        """Whether this pipeline stage has a condition that is declared with the result `ROLLBACK`."""
         declared = (self.conditions(ON_SUCCESS), self.conditions(ON_FAILURE))
         return any("ROLLBACK" in (kind.result, *(each.result for each in kind.conditions)) for kind in declared)
 
     def steps(self, kind: str) -> list[Action]:
-        """Returns the stage's actions if `kind` is `ACTION`.
+        """Returns the actions that the stage runs, either as its main work or to check a condition.
 
-        For a kind of condition, such as `BEFORE_ENTRY`, returns the rules of those conditions as actions.
+        If `kind` is the constant `ACTION`, these are the stage's own actions. If it is a kind of condition, such as
+        `BEFORE_ENTRY`, they are the rules of those conditions, converted to actions.
         """
         if kind == ACTION:
             return self.actions
@@ -264,7 +268,7 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 class Run(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """One execution of an action or a rule. See `ActionReported` for most fields."""
+    """One execution of a pipeline's action or rule. The event class `ActionReported` explains most fields."""
 
     id: str
     """A UUID. It is also the token of an approval, and the id of a deployment."""
@@ -343,7 +347,7 @@ class Execution(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     @property
     def status(self) -> str:
-        """CodePipeline's `PipelineExecutionStatus`."""
+        """The status of this execution, as a value of `PipelineExecutionStatus` in the CodePipeline API."""
         return IN_PROGRESS if self.phase in (Phase.WAITING, *WORKING) else self.phase.value
 
     @property
@@ -434,7 +438,7 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def by_operator(self) -> bool:
-        """Whether the action is from a `pipeline.yaml` whose commit an operator pushed or started manually.
+        """Whether the action is defined in a `pipeline.yaml`, and an operator started it by a push or manually.
 
         Always False for a pull request.
         """

@@ -71,8 +71,8 @@ async def require(
 
 
 async def require_on_repository(process: Process, work: Work, action: str, repository: str) -> None:
-    """Raises DeniedError unless the pipeline action `work` may perform the IAM action `action` on a Git repository.
+    """Checks that a step of a pipeline (`work`) has the IAM permission `action` on a Git repository.
 
-    Conditions in policies can use the repository's resource tags.
+    Raises DeniedError if not. Conditions in policies can use the repository's resource tags.
     """
     await require(process, work, action, git.arn(repository), await git.tag_keys(process, repository))

@@ -241,10 +241,9 @@ def _check_stage(request: PipelineSignalled, declaration: Declaration) -> None:
 
 
 def _in_stage(machine: Machine, request: PipelineSignalled) -> Execution | None:
-    """Returns the execution that `request` names, if its current or last stage is the one in the request.
+    """Returns the pipeline execution that `request` names, if it is in the requested stage or has ended there.
 
-    Returns None in all other cases. Also returns None if the pipeline has changed or a newer execution has superseded
-    this one.
+    Otherwise returns None. Also returns None if the pipeline has changed or a newer execution has superseded this one.
     """
     execution = machine.executions.get(request.execution)
     _check_stage(request, execution.declaration if execution else _declared(machine))

@@ -50,7 +50,7 @@ class ConfigurationError(errors.SixfoldError):
 
 
 def report(work: Work, status: str, summary: str, **more: Any) -> ActionReported:
-    """Creates the event that reports the `status` of the action or rule `work` to its pipeline."""
+    """Creates the event that tells a pipeline the `status` of one of its actions or rules, described by `work`."""
     return ActionReported(
         pipeline=work.pipeline, execution=work.execution, run=work.run, status=status, summary=summary, **more
     )

@@ -18,6 +18,6 @@ TOPICS = (
 
 
 async def ensure(bus: Bus) -> None:
-    """Creates the topics of pipelines, unless `pipeline.status` already exists."""
+    """Creates the topics that pipelines use. Does nothing if one of them, `pipeline.status`, already exists."""
     if "pipeline.status" not in await bus.topics():
         await bus.create_topics(TOPICS)

@@ -28,7 +28,7 @@ SKIP_OPTION, VARIABLE_OPTION = "ci.skip", "ci.variable="
 
 
 def origin_of(repositories: git.GitRepositories, repository: str, revision: str, ref: str) -> Origin:
-    """Returns the commit that a branch, a tag or an id names. Raises GitError."""
+    """Looks up the commit that `revision` (a branch, a tag or a commit id) names in a repository. Raises GitError."""
     found = repositories.log(repository, revision, entries_max=1)
     if not found:
         raise git.RevisionNotFoundError(f"repository '{repository}' has no commits yet; push one")
@@ -42,7 +42,10 @@ def _parsed(text: bytes, repository: str, default_branch: str) -> Declaration:
 
 
 def _read(repositories: git.GitRepositories, origin: Origin) -> Declaration | str | None:
-    """Returns the declaration in the commit's `pipeline.yaml`; an error message if invalid; None if missing."""
+    """Reads the pipeline definition from `pipeline.yaml` in the commit that `origin` names.
+
+    Returns an error message if the file is invalid, and None if the file is missing.
+    """
     try:
         text = repositories.file(origin.repository, origin.commit, definition.FILE)
         return _parsed(text, origin.repository, repositories.default_branch(origin.repository))
@@ -267,7 +270,10 @@ async def start(
 
 
 def _full_name(name: str, refs: Sequence[str]) -> str:
-    """Returns the ref of a branch or a tag; empty for a commit id."""
+    """Returns the full ref, such as `refs/heads/main`, of the branch or tag `name`.
+
+    The result is empty if `name` is a commit id, or if the ref is not in `refs`.
+    """
     if re.fullmatch("[0-9a-f]{40}", name):
         return ""
     candidates = (name,) if name.startswith("refs/") else (f"refs/heads/{name}", f"refs/tags/{name}")

@@ -47,7 +47,10 @@ def succeeded_runs(execution: Execution) -> list[Run]:
 
 
 def of(execution: Execution, run: Run) -> Work:
-    """Returns the action of `run` with its variables replaced and its input artifacts. Raises UnresolvedError."""
+    """Returns what is needed to run a pipeline action once: its settings, its input artifacts and its role.
+
+    Variables in the settings are replaced by their values. Raises UnresolvedError for an unknown variable or artifact.
+    """
     action, earlier = execution.action_of(run), succeeded_runs(execution)
     artifacts = {name: artifact for each in earlier for name, artifact in each.artifacts.items()}
     for each in action.input_artifacts:

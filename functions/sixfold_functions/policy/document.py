@@ -50,7 +50,7 @@ class Effect(enum.Enum):
 
 
 class Principal(NamedTuple):
-    """An identity, such as a user, a role or a service, as a policy statement names it or as a caller has it."""
+    """An identity, such as a user, a role or a service. It identifies a caller, or is named in a policy statement."""
 
     kind: str
     """`Federated` (name is an issuer), `AWS` (an ARN; for an account, that of its root) or `Service`."""
@@ -511,7 +511,10 @@ def with_variables_filled(text: str, context: Context) -> str | None:
 
 
 def condition_in(condition: Condition, context: Context) -> Condition:
-    """Returns the condition with its variables replaced. Values whose variables have no value are removed."""
+    """Returns a copy of `condition` with its policy variables filled in from `context`.
+
+    A value of the condition is removed if it uses a variable that is not set.
+    """
     if not takes_variables(condition):
         return condition
     values = (with_variables_filled(each, context) for each in condition.values)

@@ -24,7 +24,7 @@ class Part(NamedTuple):
 
 
 class Filled(str):
-    """A wildcard pattern in which some `*` and `?` match only themselves.
+    """A wildcard pattern in which some `*` and `?` are literal characters, not wildcards.
 
     Matching uses the attribute `parts`. The string itself is only for display.
     """
@@ -85,7 +85,10 @@ def like(value: str, pattern: str, *, ignore_case: bool = False) -> bool:
 
 
 def _matches_at(part: Part, value: str, at: int) -> bool:
-    """Returns whether `part` matches at index `at`. `value` must be long enough."""
+    """Returns whether `part`, a piece of a wildcard pattern, matches `value` at the index `at`.
+
+    `value` must have room for the whole piece at that index.
+    """
     text, any_at = part
     if not any_at:
         return value.startswith(text, at)

@@ -87,21 +87,21 @@ def new(entropy: Callable[[int], bytes]) -> Root:
 
 
 def begun(root: Root, entropy: Callable[[int], bytes]) -> Root:
-    """Returns `root` with a new key for encrypting key material. The new key is used from now on."""
+    """Returns the root key file's secrets (`root`) with a new domain key, which encrypts key material from now on."""
     key = root.next_key or entropy(KEY_BYTES)
     return msgspec.structs.replace(root, epochs={**root.epochs, root.epoch + 1: key}, next_key=b"")
 
 
 def prepared(root: Root, entropy: Callable[[int], bytes]) -> Root:
-    """Returns `root` with a next domain key, which is stored but not used yet. Domain keys encrypt KMS's key material.
+    """Returns a copy of `root` with an added domain key for later use. Domain keys encrypt KMS's key material.
 
-    If `root` already has a next key, that key is kept.
+    If `root` already has a domain key that waits to be used, that key is kept and none is added.
     """
     return msgspec.structs.replace(root, next_key=root.next_key or entropy(KEY_BYTES))
 
 
 def without_old_epochs(root: Root) -> Root:
-    """Returns `root` without its older domain keys, which encrypt key material. Only the current one stays."""
+    """Returns a copy of the secrets `root` with only the current domain key. Domain keys encrypt KMS key material."""
     return msgspec.structs.replace(root, epochs={root.epoch: root.epochs[root.epoch]})
 
 
@@ -131,7 +131,7 @@ class _File(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 class Document(NamedTuple):
-    """A parsed root key file whose secrets are still encrypted. `opened` decrypts them."""
+    """A parsed root key file whose secrets are still encrypted. The method `opened` decrypts them."""
 
     seal: Seal
     clear: Clear
@@ -151,9 +151,9 @@ class Document(NamedTuple):
 
 
 def encode(seal: Seal, clear: Clear, root: Root) -> bytes:
-    """Returns the content of a root key file in which `seal` encrypts `root`.
+    """Returns the bytes of a root key file. `root` holds the secrets, and `clear` the unencrypted part.
 
-    Raises SealedError if `seal` is closed.
+    `seal` encrypts the secrets. Raises SealedError if `seal` is locked.
     """
     content = _File(seal=seal.kind, facts=dict(seal.facts()), clear=clear)
     wrapped = seal.wrap(msgspec.json.encode(root), _aad(content))

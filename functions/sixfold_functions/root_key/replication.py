@@ -1,11 +1,13 @@
-"""Copies the root key file's secrets (the key set) and the operator's credential from the home zone to other zones.
+"""Copies the key set (the secrets in the root key file) and the operator's credential to the other zones.
 
-A zone asks with a new X25519 key, and the home zone encrypts its reply for that key (HPKE, RFC 9180). Both messages are
-authenticated with the secret that the zones share. So a recorded exchange stays unreadable even for somebody who gets
-that secret later, and a destroyed domain key is in no log. Each zone stores the key set under its own seal.
+They come from the home zone, which holds the data that is not replicated. Another zone sends a request with a new
+X25519 key, and the home zone encrypts its reply for that key (HPKE, RFC 9180). Both messages are authenticated with the
+secret that the zones share. So a recorded exchange stays unreadable even for somebody who gets that secret later, and
+no log keeps a domain key (a key that encrypts key material) after it was destroyed. Each zone protects its copy with
+its own seal, such as a key file.
 
-A request says which key set the zone has. The home zone notes that in `kms/zones/ZONE`, and changes its key set only
-when all zones have the current one (`kms/epochs.py`). So no zone is more than one step behind.
+A request says which key set the zone has. The home zone notes this in the file `kms/zones/ZONE`, and changes its key
+set only when all zones have the current one (`kms/epochs.py`). So no zone is more than one change behind.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ class RefusedError(RootKeyError):
 
 
 class Request(NamedTuple):
-    """A zone's request for the home zone's root key secrets, and the private key that decrypts the reply."""
+    """A request for the root key secrets of the home zone, together with the private key that decrypts the reply."""
 
     body: bytes
     key: X25519PrivateKey
@@ -194,10 +196,10 @@ def _update(data_dir: Path, offered: _Reply) -> bool:
 
 
 def _follows(later: Root, earlier: Root) -> bool:
-    """Returns whether the root key file `later` is the same as `earlier` or a newer version of it.
+    """Returns whether the root key file `later` is the same as the file `earlier`, or a newer version of that file.
 
-    That is the case if `later` has the newest domain key of `earlier`, or has already destroyed that key. Domain keys
-    encrypt stored key material.
+    This is true if `later` contains the newest domain key of `earlier`, or if that key was already destroyed in
+    `later`. Domain keys encrypt stored key material.
     """
     newest, key = max(earlier.domain_keys.items())
     return later.id == earlier.id and (later.domain_keys.get(newest) == key or min(later.epochs) > newest)

@@ -69,7 +69,7 @@ def path_of(data_dir: Path) -> Path:
 
 
 def status(data_dir: Path) -> Status:
-    """Returns the state of the root key without opening it."""
+    """Returns the state of the root key, without decrypting the key."""
     path = path_of(data_dir)
     try:
         if not _exists(path):
@@ -146,8 +146,9 @@ def ensure(data_dir: Path) -> None:
 def open_root(data_dir: Path, *, passphrase: str | None = None, opening: UnsealSecret | None = None) -> Root:
     """Reads the root key file and returns its decrypted secrets.
 
-    Decrypts with `passphrase` or `opening`. By default, uses the secret from the environment or from `sixfold kms
-    unseal`. Raises SealedError if that secret is missing, and RootKeyError for all other problems.
+    The file is unlocked with `passphrase`, or with `opening`, which can also hold key shares or a PIN. If neither is
+    given, the unlocking secret comes from the environment or from `sixfold kms unseal`. Raises SealedError if that
+    secret is missing, and RootKeyError for all other problems.
     """
     document = load(data_dir)
     if passphrase is not None:
@@ -156,7 +157,10 @@ def open_root(data_dir: Path, *, passphrase: str | None = None, opening: UnsealS
 
 
 def opened(data_dir: Path, document: Document, opening: UnsealSecret) -> Root:
-    """Decrypts the secrets in a parsed root key file. Raises RootKeyError, also if an operator sealed the system."""
+    """Decrypts the secrets in a parsed root key file.
+
+    Raises RootKeyError if that fails, or if an operator has sealed the system.
+    """
     if unseal_secrets.marker_of(data_dir).exists():
         raise SealedError("an operator sealed the system; unseal it with `sixfold kms unseal`")
     try:
@@ -170,8 +174,8 @@ def opened(data_dir: Path, document: Document, opening: UnsealSecret) -> Root:
 def given(data_dir: Path, *, held: bool = True) -> UnsealSecret:
     """Returns the passphrase, PIN or other secrets with which this process can decrypt the root key file.
 
-    They come from files that the environment names, and from `sixfold kms unseal` (if `held`). Raises RootKeyError if a
-    file cannot be read or is readable by others.
+    The secrets are read from files whose paths are in environment variables. If `held` is True, the secret from
+    `sixfold kms unseal` is included. Raises RootKeyError if a file cannot be read, or if other users may read it.
     """
     passphrase, pin, credentials = (os.environ.get(name) for name in (PASSPHRASE_FILE, PIN_FILE, CREDENTIALS))
     return UnsealSecret(
@@ -188,7 +192,7 @@ def read_passphrase(path: Path) -> str:
 
 
 def read_line(path: Path, what: str) -> str:
-    """Reads a secret from a file with mode 0600. Raises RootKeyError; `what` describes the secret."""
+    """Reads a secret from a file with mode 0600. Raises RootKeyError, whose message calls the secret `what`."""
     try:
         with root_key_errors():
             private_files.check(path)
@@ -215,9 +219,10 @@ def load(data_dir: Path) -> Document:
 
 
 def edit(data_dir: Path, change: Edit, opening: UnsealSecret | None = None) -> Clear:
-    """Replaces the content of the root key file by the result of `change`. Returns the file's unencrypted part.
+    """Updates the root key file: calls the function `change` with the file's content, and stores the result.
 
-    The file stays protected in the same way. A lock prevents changes by other processes. Raises RootKeyError.
+    Returns the unencrypted part of the new content. `opening` is the secret that unlocks the file; the file's
+    protection does not change. A lock prevents changes by other processes. Raises RootKeyError.
     """
     with locked(data_dir):
         document = load(data_dir)
@@ -229,9 +234,9 @@ def edit(data_dir: Path, change: Edit, opening: UnsealSecret | None = None) -> C
 
 
 def reseal(data_dir: Path, root: Root, clear: Clear, seal: Seal) -> None:
-    """Writes the root key file with the secrets `root`, encrypted by the open `seal`.
+    """Writes the root key file: `root` is the secret part, which `seal` encrypts, and `clear` is the unencrypted part.
 
-    Call this inside `with locked(data_dir)`. Raises RootKeyError.
+    The seal must be unlocked. Call this inside `with locked(data_dir)`. Raises RootKeyError.
     """
     with root_key_errors():
         private_files.replace(path_of(data_dir), file_format.encode(seal, clear, root), wipe=True)
@@ -259,9 +264,9 @@ def locked(data_dir: Path) -> Iterator[None]:
 
 
 def _exists(path: Path) -> bool:
-    """Returns whether there is a root key.
+    """Returns whether the root key file `path` exists.
 
-    Raises RootKeyError if that cannot be checked, so that no second root key is created.
+    Raises RootKeyError if the check fails. Returning False instead could make the caller create a second root key.
     """
     try:
         return path.exists()

@@ -1,7 +1,7 @@
-"""Copies the root key secrets from the home zone to the other zones over HTTP.
+"""Copies the secrets in the root key file from the home zone to the other zones over HTTP.
 
-The home zone serves a route, and the service `kms.sync` of each other zone calls it. `replication.py` defines the
-messages.
+The home zone is the zone that changes these secrets. The service `kms.sync` in each other zone requests them from
+there. `replication.py` defines the messages.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ SHARES = ".shares"
 
 
 def marker_of(data_dir: Path) -> Path:
-    """Returns the path of the file that marks the system as sealed."""
+    """Returns the path of the file that marks the system as sealed, which means that nothing may open the root key."""
     return data_dir / "kms" / "sealed"
 
 
@@ -40,9 +40,9 @@ def path_of(data_dir: Path, name: str = "") -> Path:
 
 
 def put(data_dir: Path, held: bytes, name: str = "") -> None:
-    """Stores `held`, the secret that unlocks the root key, in a file in memory (tmpfs) for other processes.
+    """Stores the secret that unlocks the root key in a file in memory (tmpfs), where other processes can read it.
 
-    Raises RootKeyError if the folder is on a disk.
+    `held` is the secret. Raises RootKeyError if the file's folder is on a disk.
     """
     path = path_of(data_dir, name)
     kind = _file_system(path.parent.parent)

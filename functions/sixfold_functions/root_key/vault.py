@@ -159,7 +159,7 @@ class Vault:
         self._watching = asyncio.create_task(self._watch())
 
     async def close(self) -> None:
-        """Stops the background task that checks whether the system was sealed."""
+        """Stops the background task that watches whether the root key was locked ("sealed")."""
         if self._watching is not None:
             self._watching.cancel()
             with contextlib.suppress(asyncio.CancelledError):

@@ -102,7 +102,7 @@ def by_guid(state: State, guid: str) -> SchemaRegistered:
 
 
 def schema(found: SchemaRegistered) -> dict[str, Any]:
-    """Returns the response for a schema, without the subjects that use it."""
+    """Returns the API's JSON response for the schema `found`. The response does not list the schema's subjects."""
     return {"schema": found.schema, "schemaType": "AVRO", "id": found.schema_id, "guid": found.guid}
 
 
@@ -428,17 +428,17 @@ class Store:
         self._writing = asyncio.Lock()
 
     async def read(self) -> State:
-        """Returns the state with everything that was written before this call."""
+        """Returns the schema registry's state, including all changes that were written before this call."""
         await self._follower.catch_up()
         if self._state.shadowed:
             await self.write(lambda _state, _now_ms: Decision((), None))
         return self._state
 
     async def write(self, decide: Decide) -> object:
-        """Writes the events that `decide(state, now_ms)` returns. Returns its answer once they are durable.
+        """Calls `decide(state, now_ms)`, stores the resulting events durably, and returns the decision's answer.
 
         Calls `decide` again if another gateway has changed the subject at the same time. Raises RefusedError, and
-        writes nothing, if `decide` raises it or if a record is too large.
+        writes nothing, if `decide` raises this error or if a record is too large.
         """
         async with self._writing:
             await self._follower.catch_up()

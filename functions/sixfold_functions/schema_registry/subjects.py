@@ -53,9 +53,9 @@ class State:
         self._ids: dict[str, int] = {}
 
     def apply(self, event: Event) -> None:
-        """Applies an event from the registry's topic.
+        """Updates the schema registry's state with an event from the registry's topic.
 
-        If its subject already has the same or a newer revision, the event is only added to `rejected`.
+        A change of a subject that already has the same or a newer revision is not applied, but noted as rejected.
         """
         if isinstance(event, SchemaRegistered):
             known = self.schemas.get(event.schema_id)
@@ -115,7 +115,7 @@ class State:
         return common if common == "READONLY_OVERRIDE" else own or common or MODE_DEFAULT
 
     def uses(self, schema_id: int, *, deleted: bool = False) -> list[tuple[str, int]]:
-        """Returns all versions with this schema, as pairs of subject and version number."""
+        """Returns the (subject, version number) pairs that use the schema. `deleted` includes deleted versions."""
         return [
             (name, each.version)
             for name in self.names(deleted=deleted)
@@ -319,9 +319,9 @@ def _purged(
 
 
 def version_of(state: State, subject: str, version: str, *, deleted: bool = False) -> SubjectVersion:
-    """Returns the version of a subject for a number, `latest` or -1.
+    """Returns one schema version of a subject. `version` is a version number, or "latest" or "-1" for the newest.
 
-    Raises RefusedError if there is none.
+    Raises RefusedError if there is no such version.
     """
     found = state.versions(subject, deleted=deleted)
     if version in ("latest", "-1"):
@@ -340,7 +340,7 @@ def version_of(state: State, subject: str, version: str, *, deleted: bool = Fals
 
 
 def check_settings(body: Mapping[str, Any], not_taken: Sequence[str]) -> None:
-    """Raises RefusedError if `body` has one of the unsupported settings `not_taken`."""
+    """Raises RefusedError if the request body has an unsupported setting. `not_taken` names these settings."""
     for name in not_taken:
         if body.get(name):
             raise errors.not_permitted(f"{name} is not supported")

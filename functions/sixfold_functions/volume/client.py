@@ -176,7 +176,7 @@ class VolumeClient:
 
     @property
     def reader(self) -> NodeClient:
-        """The client for requests to one storage node at a time."""
+        """The client that sends read requests directly to individual storage nodes."""
         return self._reader
 
     async def __aenter__(self) -> Self:
@@ -301,10 +301,10 @@ class VolumeClient:
         )
 
     async def replace(self, copy: str, *, undo: bool = False, timeout_s: float = 10.0) -> Membership:
-        """Asks the volume's writer to replace the node `copy` or, with `undo`, to cancel its replacement.
+        """Asks the volume's writer to replace the storage node named `copy`. With `undo`, cancels the replacement.
 
-        Returns the new membership when the replacement has begun. `cli.nodes.watch` waits until it is complete. Raises
-        RequestRefusedError if nothing was changed, or NoWriterError after `timeout_s`.
+        Returns the new membership when the replacement has begun; the function `cli.nodes.watch` waits for its end.
+        Raises RequestRefusedError if nothing was changed, or NoWriterError after `timeout_s`.
         """
         request = VolumeReplaceRequested(
             volume=self.volume,

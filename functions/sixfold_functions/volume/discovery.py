@@ -29,7 +29,7 @@ from sixfold_functions.volume.protocol.membership import FIRST, Membership, of_e
 
 
 class MembershipView:
-    """The newest announced membership, and the replacement requests that no writer has answered yet."""
+    """Tracks which storage nodes belong to a volume, and which requests to replace a node have no answer yet."""
 
     def __init__(self, registry: TypeRegistry, volume: str) -> None:
         self._registry = registry
@@ -82,9 +82,9 @@ async def load(bus: Bus, registry: TypeRegistry, volume: str) -> tuple[Membershi
 
 
 class Listener:
-    """Follows a volume's membership: calls `use` with it at the start and after each change.
+    """Watches a volume's membership (the list of its nodes), and passes it to a callback at first and on each change.
 
-    Use it as an async context manager.
+    Use the listener as an async context manager.
     """
 
     def __init__(
@@ -176,7 +176,7 @@ async def grow(bus: Bus, volume: str, membership: Membership) -> None:
 
 
 async def current(bus: Bus, registry: TypeRegistry) -> list[dict[str, str]]:
-    """Options with which `sixfold up` starts `volume.storage`: one process for each current storage node.
+    """Returns the options of each `volume.storage` process that `sixfold up` starts: one per current storage node.
 
     Only the nodes of the default volume are started this way.
     """
@@ -185,7 +185,7 @@ async def current(bus: Bus, registry: TypeRegistry) -> list[dict[str, str]]:
 
 
 def log_removed(log: structlog.stdlib.BoundLogger, membership: Membership) -> None:
-    """Logs that the storage node of this process was replaced, so the process exits for good."""
+    """Logs that this process exits permanently, because its storage node was replaced."""
     log.warning(
         "this copy was replaced; the process exits, and its folder can be deleted",
         action="volume.copy.removed",

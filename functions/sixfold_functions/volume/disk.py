@@ -54,10 +54,16 @@ class Disk(Protocol):
         """Names of the files in a folder, sorted."""
 
     def open(self, path: Path, *, create: bool = False) -> File:
-        """Opens a file for reading and writing. With `create`, the file may be new; then sync its folder."""
+        """Opens a file for reading and writing.
+
+        With `create`, a missing file is created. The caller must sync the folder of a new file.
+        """
 
     def rename(self, path: Path, target: Path) -> None:
-        """Renames a file within its folder, and replaces `target` if it exists. Durable only after `sync_folder`."""
+        """Renames a file within its folder, and replaces `target` if it exists.
+
+        The rename is durable only after a call of the method `sync_folder`.
+        """
 
     def remove(self, path: Path) -> None:
         """Deletes a file. The deletion is durable only after `sync_folder`."""
@@ -229,8 +235,8 @@ def readable(file: File, position: int, size: int) -> bytes:
 def whole(file: File, path: Path, remedy: str) -> bytes:
     """Reads a whole file. Raises LogDamagedError if the disk cannot read a part of it.
 
-    Unlike `readable`, it never returns zeros for such a part, which could be mistaken for an incomplete last write. The
-    error message ends with the advice `remedy`.
+    The function `readable` returns zeros for such a part. This function never does, because zeros could be mistaken for
+    an incomplete last write. `remedy` is advice for the user, and is added to the error message.
     """
     try:
         return file.read_at(0, file.size())
@@ -260,11 +266,11 @@ class Files:
         return file
 
     def create(self, number: int) -> File:
-        """Returns file `number`, and creates it if necessary. Raises OSError."""
+        """Opens the file with the given `number`, and creates it if it does not exist. Raises OSError."""
         return self._keep(number, self._disk.open(self._path(number), create=True))
 
     def forget(self, number: int) -> None:
-        """Closes file `number`, because another file replaces it or it will be deleted."""
+        """Closes the file with this `number`. Called when the file is replaced or will be deleted."""
         file = self._open.pop(number, None)
         if file is not None:
             file.close()
@@ -308,7 +314,7 @@ class FreeSpace:
         self._plenty_until_s = 0.0
 
     def left_bytes(self) -> int:
-        """Free bytes for new records; 0 if the node rejects them. Raises OSError."""
+        """Returns the free disk space for new records; 0 if the disk is too full to accept any. Raises OSError."""
         free, size = room(self._folder)
         return max(free - min(KEPT_BYTES, size // KEPT_PART), 0)
 

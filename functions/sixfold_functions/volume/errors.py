@@ -81,9 +81,9 @@ class StaleWriterError(VolumeError):
 
 
 class ReadPointLostError(VolumeError):
-    """The volume no longer keeps the state at the LSN at which a reader reads.
+    """A reader reads at an LSN whose state the volume no longer keeps.
 
-    The writer had received no report from the reader for too long. Start a new read.
+    This happens if the reader has not reported its position to the writer for too long. Start a new read.
     """
 
     def __init__(self, volume: str, reader: str, lsn: int, low_water_lsn: int) -> None:

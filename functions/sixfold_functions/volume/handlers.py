@@ -74,9 +74,9 @@ def _members(stored: dict[str, Any]) -> Membership:
 def _acknowledged(
     ack: VolumeNodeAcknowledged, tracker: QuorumTracker, rows: dict[str, _Row], emitted_at_ms: int, ctx: Context
 ) -> int:
-    """Applies a node's acknowledgement to `tracker`, and stores it in `rows` under the node's name.
+    """Passes a storage node's acknowledgement to `tracker`, and stores it in `rows` under the node's name.
 
-    Emits a status event if one is due. Returns the time of the last status event.
+    Emits the volume's status if enough time has passed since `emitted_at_ms`. Returns when it was last emitted.
     """
     if ack.copy in tracker.membership.members and ack.epoch > tracker.epoch:
         tracker.begin(ack.epoch)

@@ -56,7 +56,7 @@ class NodeClient:
         """Creates a client for the storage nodes of `volume`.
 
         Set `answer_partition` only if the caller is itself a storage node. Replies then arrive in that partition of the
-        request topic. The caller reads this partition anyway, and must pass the replies to `hear`.
+        request topic. The caller reads this partition anyway, and must pass the replies to the method `hear`.
         """
         self._bus = bus
         self._registry = registry
@@ -71,7 +71,10 @@ class NodeClient:
         self.use(FIRST)
 
     def use(self, membership: Membership) -> None:
-        """Uses the nodes of `membership` and their partitions from now on. `ask_all` asks its members."""
+        """Makes this client send its requests to the storage nodes of `membership` from now on.
+
+        The method `ask_all` sends only to the nodes that are current members.
+        """
         self._members = membership.members
         self._partitions = {place.copy: place.partition for place in membership.places}
 
@@ -114,12 +117,12 @@ class NodeClient:
         whole_batches: bool = False,
         timeout_s: float = 2.0,
     ) -> VolumeReadReplied:
-        """Requests the status of the node `copy`, and with `count` also records from `from_lsn` on.
+        """Requests the status of the storage node named `copy`, and up to `count` records starting at `from_lsn`.
 
-        The node returns only records that it knows to be durable. A caller that knows more sends its `durable_lsn` and
-        the `epoch` of that LSN. With `whole_batches`, the node returns batches as it stored them, durable or not.
-        Raises NodeUnavailableError after `timeout_s`, CorruptLogError if the node's log is damaged, and CompactedError
-        if the node has deleted the records.
+        The node returns only records that it knows to be durable. If the caller knows a higher durable LSN, it passes
+        `durable_lsn` and the `epoch` of that LSN. With `whole_batches`, the node returns batches as it stored them,
+        durable or not. Raises NodeUnavailableError after `timeout_s`, CorruptLogError if the node's log is damaged, and
+        CompactedError if the node has deleted the records.
         """
         request = VolumeReadRequested(
             volume=self.volume,
@@ -241,7 +244,7 @@ class Part(NamedTuple):
 
 
 class Read(Protocol):
-    """Function that reads stored batches from storage nodes for `ReadAhead`."""
+    """The type of the function with which the class `ReadAhead` reads stored batches from storage nodes."""
 
     def __call__(self, first_lsn: int, last_lsn: int, *, turn: int) -> Coroutine[Any, Any, Part | None]:
         """Reads the batches from `first_lsn` on that fit into one reply. Returns None if no node has them.
@@ -276,9 +279,9 @@ class ReadAhead:
         self._turn = 0
 
     async def next(self, lsn: int) -> Part | None:
-        """Returns the next reply of a storage node, with batches from `lsn` on; None if no node has them.
+        """Returns the next reply of a storage node, with the batches from `lsn` on; None if no node has these batches.
 
-        If the request for this reply failed, raises its error.
+        Replies are requested in advance. If the request failed, its error is raised here.
         """
         while self._questions and not (self._aligned and self._questions[0].last_lsn >= lsn):
             self._questions.popleft().answer.cancel()

@@ -1,8 +1,8 @@
 """Entry points of the services `volume.storage`, `volume.writer` and `volume.backup`.
 
-They read the options and connect the parts. A volume that was restored or cloned begins with records in a backup, which
-the first record of each redo partition names. This module opens that backup for the storage node, because the modules
-in `storage/` do not import `backup/`.
+They read the options and connect the parts. The oldest records of a restored or cloned volume are in a backup. The
+first record in each partition of the redo topic names that backup. This module opens the backup for the storage node,
+because the modules in `storage/` do not import `backup/`.
 """
 
 from __future__ import annotations
@@ -51,7 +51,10 @@ _ASIDE = ".damaged-"
 
 
 class NotSetAsideError(errors.SixfoldError):
-    """The node's log cannot be opened, and its folder was not moved aside. The message says why."""
+    """A storage node's log cannot be opened, and the node cannot move it away and start with an empty log.
+
+    The message says why.
+    """
 
 
 async def quarantine(
@@ -99,10 +102,10 @@ async def quarantine(
 
 
 async def _counting(process: Process, volume: str, copy: str) -> list[str]:
-    """Returns the names of the storage nodes, except `copy`, that reply and may be part of a quorum.
+    """Returns the names of the storage nodes that reply and count for a quorum, without the node named `copy`.
 
-    While a node is being replaced, the volume has an old and a new set of nodes. The result then comes from the set in
-    which fewer such nodes were found.
+    While a node is being replaced, the volume has an old and a new set of nodes. Only the set with fewer such nodes is
+    used for the result.
     """
     counting: list[str] = []
     reader = NodeClient(process.require_bus(), registry=process.registry, clock=process.clock, volume=volume)
@@ -205,10 +208,10 @@ async def run_storage(process: Process) -> None:
 
 
 async def run_writer(process: Process) -> None:
-    """Runs a volume's writer: `sixfold run volume.writer`.
+    """Runs a volume's writer, for the command `sixfold run volume.writer`.
 
-    Raises StaleWriterError if another writer takes over the volume. In a system of several zones, it waits while
-    there is another writer instead.
+    Raises StaleWriterError if another writer takes over the volume. In a system with several zones, this error is not
+    raised: the process waits as a standby until the volume has no other writer.
     """
     volume = process.options.get("volume", placement.DEFAULT_VOLUME)
     await key_provider.unless_stopped(process, system.complete(process, volume))
@@ -299,9 +302,10 @@ def _days(text: str | None) -> int:
 async def _restore_first_records(
     process: Process, origin: VolumeRestored, name: str, folder: Path, *, keyring: Keyring, now_ms: int
 ) -> None:
-    """Creates the log of a new node from the backup from which its volume was restored or cloned.
+    """Fills the log of a new storage node from a backup, when the node's volume is a restored volume or a clone.
 
-    Does nothing if the node already has a log. Raises KeyAccessDeniedError and the errors of `restore.build`.
+    Does nothing if the node already has a log. Raises KeyAccessDeniedError and the errors of the function
+    `restore.build`.
     """
     volume, registry = origin.volume, process.registry
     if not _is_empty(folder, volume, name, registry, keyring, now_ms):
@@ -365,9 +369,9 @@ async def _shared_records_connected(process: Process, copy: StorageNode) -> Asyn
 
 
 async def _archive(process: Process, origin: VolumeRestored, keyring: Keyring) -> archive.Archive:
-    """Opens the backup from which the volume was restored or cloned, and loads its data keys.
+    """Opens the backup from which the volume was restored or cloned, and loads the backup's data keys.
 
-    Raises KeyAccessDeniedError if the backup is encrypted but the node is not.
+    Raises KeyAccessDeniedError if the backup is encrypted but this storage node's log is not.
     """
     found = archive.Archive(object_store.open_store(origin.url), origin.source, origin.timeline)
     await unlock(process, found, read(process.options, os.environ))

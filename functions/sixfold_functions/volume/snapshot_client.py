@@ -1,6 +1,7 @@
-"""Client of a volume's backup, for a program that builds its state from the volume's log (the volume's owner).
+"""A client for a volume's backup, used by the program that builds its state from the volume's log.
 
-`Snapshots` stores and reads that state. `Backup` also reads the log, restores the volume and clones it.
+This program is called the volume's owner. The class `Snapshots` stores and reads snapshots of its state. The class
+`Backup` also reads the log, restores the volume and clones it.
 """
 
 from __future__ import annotations
@@ -138,7 +139,7 @@ class Snapshots:
             raise self._refused(lsn, f"there are {len(found)}, which is the maximum; delete old ones first")
 
     async def _durable_batch(self, kept: archive.Archive, lsn: int) -> chain.Batch:
-        """Reads the batch with the record at `lsn` from a node that knows it to be durable."""
+        """Reads the batch that contains `lsn`, from a storage node that reports this LSN as durable."""
         process = self._process
         bus, registry, clock = process.require_bus(), process.registry, process.clock
         await bus.create_topics(topics.specs(self.volume))
@@ -264,7 +265,10 @@ class Backup(Snapshots):
             await service_of(process, kept, settings.BackupSettings()).once()
 
     async def complete(self, timeout_s: float) -> None:
-        """Returns when the backup has every append that was acknowledged before this call. Raises RestoreError."""
+        """Waits until the backup has every append that was acknowledged before this call.
+
+        Raises RestoreError if that takes longer than `timeout_s`.
+        """
         process = self._process
         bus, registry, clock = process.require_bus(), process.registry, process.clock
         deadline, needed_lsn = clock.monotonic() + timeout_s, None
@@ -323,7 +327,7 @@ class Backup(Snapshots):
         )
 
     async def clones(self) -> list[str]:
-        """Returns the names of the clones that read their first records from this backup."""
+        """Returns the names of the volumes that were cloned from this backup and read their first records from it."""
         return await asyncio.to_thread(archive.clones, await self._archive(self.volume))
 
     async def release(self, clone: str) -> None:

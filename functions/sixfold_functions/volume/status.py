@@ -228,7 +228,7 @@ def state_of(
 
 
 def replicas_of(held: Iterable[VolumeReadPointReported], volume: str) -> list[ReplicaState]:
-    """Returns the state of each running read replica. `held` has the replicas' reports, the oldest first."""
+    """Returns the state of each running read replica, from the replicas' reports in `held` (oldest first)."""
     newest = {event.reader: event for event in held if event.volume == volume}
     return [
         ReplicaState(

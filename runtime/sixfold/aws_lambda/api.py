@@ -66,7 +66,7 @@ RUNNING_MAX = 64
 
 
 def invoke_routes(gateway: Gateway, functions: Mapping[str, AnyFunction]) -> list[Route]:
-    """Creates the route of Invoke. `functions` has the functions by name."""
+    """Creates the HTTP route for AWS Lambda's Invoke operation. `functions` maps names to the functions to invoke."""
     service = Service("lambda", {"Invoke": _Invoker(gateway, functions).answer})
     return rest.routes(service, body_bytes_max=ROUTE_BODY_BYTES_MAX, invalid=INVALID, own=ARN_PREFIX)
 

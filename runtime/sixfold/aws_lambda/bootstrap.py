@@ -155,7 +155,7 @@ class LambdaContext:
         sys.stdout.write(str(message))
 
     def w3c(self) -> dict[str, str]:
-        """The trace context that the caller passed as `w3c` in its client context."""
+        """Returns the W3C trace context that the caller sent in the field `w3c` of Lambda's client context."""
         given = self._w3c if isinstance(self._w3c, dict) else {}
         return {name: given[name] for name in W3C_FIELDS if isinstance(given.get(name), str)}
 
@@ -199,7 +199,7 @@ class LogHandler(logging.Handler):
 
 
 def load(module: str, attribute: str, file: str | None) -> Callable[[Any, Any], Any]:
-    """Imports the handler `attribute` of `module` from `file`. Raises ReportedError if it does not exist."""
+    """Imports `module` from `file`, and returns the handler named `attribute`. Raises ReportedError if that fails."""
     try:
         found: Any = importlib.import_module(module) if file is None else _import_file(module, file)
     except ImportError as error:
@@ -236,9 +236,10 @@ def _import_file(name: str, file: str) -> types.ModuleType:
 
 
 def respond(handler: Callable[[Any, Any], Any], payload: bytes, context: LambdaContext) -> bytes:
-    """Calls the handler. Returns the message for the parent process: a newline and the result, or an error.
+    """Calls the Lambda handler, and returns the message to send to the parent process.
 
-    Async handlers, which AWS does not support, are awaited.
+    The message is a newline followed by the result, or else the encoded error. Async handlers, which AWS does not
+    support, are awaited.
     """
     try:
         result = handler(unmarshal(payload), context)
@@ -306,7 +307,7 @@ def write(stream: BinaryIO, message: bytes) -> None:
 
 
 def end_with_parent() -> None:
-    """Makes the kernel kill this process when its parent dies, even during a call."""
+    """Makes the kernel kill this process when its parent dies, even while the handler is running."""
     if sys.platform == "linux":
         import ctypes
 

@@ -218,7 +218,7 @@ class _Running:
                 await asyncio.wait_for(self._stopping.wait(), wait_s)
 
     async def stop(self) -> None:
-        """Finishes running batches, commits, and stops."""
+        """Stops this event source mapping, after its running batches have finished and their offsets are committed."""
         self._stopping.set()
         await asyncio.wait([self._task])  # unlike `gather`, this does not cancel the task if the caller is cancelled
 

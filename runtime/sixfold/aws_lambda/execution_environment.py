@@ -56,8 +56,8 @@ class Configuration:
 def reference_of(handler: Callable[[Any, Any], Any], holds: Callable[[Any], bool]) -> HandlerReference:
     """Finds the module attribute from which another process can import `handler`.
 
-    The attribute's value is `handler` itself, or a wrapper of it, for which `holds` returns True. Raises
-    DeclarationError if there is no such attribute.
+    The attribute's value must be `handler` itself or a wrapper of it. The function `holds` tells whether a value is
+    such a wrapper. Raises DeclarationError if there is no such attribute.
     """
     own = sys.modules.get(getattr(handler, "__module__", ""))
     namespaces = [
@@ -230,7 +230,7 @@ class ExecutionEnvironments:
         self._all: set[ExecutionEnvironment] = set()
 
     async def prepare(self, function: Configuration) -> None:
-        """Ensures that a process is free for the caller's next call.
+        """Starts a child process for a Lambda function, unless an idle one is ready for the next invocation.
 
         Raises the errors of `ExecutionEnvironment.start`.
         """
@@ -246,10 +246,10 @@ class ExecutionEnvironments:
         client_context: Any = None,
         log: Callable[[bytes], None] | None = None,
     ) -> bytes:
-        """Calls the handler with the event `payload` and returns its result, both as JSON.
+        """Calls the Lambda handler with the event `payload` and returns its result. Both are JSON.
 
-        `log` is called with the handler's output. Raises HandlerError if the handler failed, AttemptTimeoutError,
-        ChildGoneError if the process ended, and the errors of `prepare`.
+        The callback `log` gets the handler's output. Raises HandlerLoadError if the handler cannot be imported,
+        HandlerError if it failed, AttemptTimeoutError, and ChildGoneError if its process ended.
         """
         environment = self._take(function) or await self._started(function)
         try:

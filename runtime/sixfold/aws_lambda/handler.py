@@ -115,7 +115,7 @@ class ReportedFailureError(errors.TemporaryError):
 
 
 class BehindFailureError(errors.TemporaryError):
-    """An earlier record of the partition was reported as failed, so this one is retried as well."""
+    """A record must be retried because the Lambda handler reported an earlier record of its partition as failed."""
 
 
 def failures(answer: Any, records: Sequence[Record]) -> dict[int, errors.TemporaryError]:
@@ -319,7 +319,7 @@ async def _environments(ctx: BatchContext) -> tuple[LambdaFunction, ExecutionEnv
 
 
 async def _prepare(ctx: BatchContext) -> None:
-    """Ensures that a process with the handler is ready, so that its start does not count toward the time limit."""
+    """Ensures that a process for the Lambda handler is ready, so that startup does not count toward the time limit."""
     function, environments = await _environments(ctx)
     await environments.prepare(function.configuration)
 

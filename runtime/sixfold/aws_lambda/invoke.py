@@ -62,7 +62,7 @@ class Tail:
                 self._size -= len(self._lines.popleft())
 
     def bytes(self) -> bytes:
-        """The last `BYTES_MAX` bytes."""
+        """Returns the end of the invocation's log: at most the last 4096 bytes (`BYTES_MAX`)."""
         with self._lock:
             return b"".join(self._lines)[-BYTES_MAX:]
 
@@ -75,7 +75,10 @@ _listeners = 0
 
 @contextlib.contextmanager
 def listening() -> Iterator[Tail]:
-    """Captures the output and log messages of this task and of threads that inherit its context."""
+    """Captures what the current asyncio task prints and logs during the `with` block.
+
+    This includes threads that inherit the task's context variables.
+    """
     tail = Tail()
     _install()
     token = _current.set(tail)
@@ -114,7 +117,7 @@ class _Tee(io.TextIOBase):
 
 
 class _Logged(logging.Handler):
-    """Captures messages of Python's logging."""
+    """A logging handler that adds each message to the log of the current Lambda invocation."""
 
     def emit(self, record: logging.LogRecord) -> None:
         tail = _current.get()
@@ -245,7 +248,7 @@ async def _code(
 
 
 def _exited(code: int) -> str:
-    """AWS's message for the end of a handler's process."""
+    """Returns the error message that AWS Lambda gives when a handler's process ends with the exit code `code`."""
     if code < 0:
         return f"Runtime exited with error: signal: {(signal.strsignal(-code) or str(-code)).lower()}"
     return f"Runtime exited with error: exit status {code}" if code else "Runtime exited without providing a reason"

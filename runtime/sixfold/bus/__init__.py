@@ -1,4 +1,4 @@
-"""`open_bus`: connects to the embedded or Kafka bus by URL. `base` defines the interface of both."""
+"""Connects to the embedded bus or to Kafka, as a URL selects. The module `base` defines the interface of both."""
 
 from __future__ import annotations
 
@@ -49,11 +49,11 @@ def open_bus(
 ) -> Bus:
     """Returns a bus that connects when entered: `async with open_bus(…) as bus`.
 
-    `embedded:` is the log in `data_dir`; `kafka://host:port[,host:port…]` is a Kafka cluster. Raises UsageError for
-    other URLs. Authentication for a secured cluster is read from `SIXFOLD_KAFKA_…` and `kafka.toml` in `data_dir`.
+    The URL `embedded:` is the log in `data_dir`; `kafka://host:port[,host:port…]` is a Kafka cluster. Other URLs raise
+    UsageError. Authentication for a secured cluster is read from `SIXFOLD_KAFKA_…` and `kafka.toml` in `data_dir`.
 
     Set `threaded` in processes that run user handlers. The Kafka client then gets its own thread, which continues while
-    a handler blocks the event loop. The embedded bus does not need it, because its owner detects dead processes itself.
+    a handler blocks the event loop. The embedded bus needs no such thread: its broker detects dead processes itself.
     """
     clock = clock or clocks.SystemClock()
     scheme, _, rest = url.partition(":")
@@ -85,7 +85,7 @@ def open_bus(
 def open_exporter(bus: Bus, *, without: Sequence[str] = ()) -> changes.Exporter:
     """Starts an export of an open bus, for a backup.
 
-    Topics and groups whose whole names match one of the regular expressions `without` are left out.
+    `without` is a list of regular expressions. A topic or group is left out if one of them matches its whole name.
     """
     from sixfold.bus.embedded.bus import EmbeddedBus
 
@@ -152,10 +152,10 @@ def modules_of(url: str) -> tuple[str, ...]:
 
 
 def keeps_places(url: str) -> bool:
-    """Whether the bus reserves the partitions of a group member that lost its connection.
+    """Whether the bus at `url` reserves the partitions of a group member that lost its connection, as Kafka does.
 
-    A stable member name is useful only then. The embedded bus detects the end of a process at once and reassigns its
-    partitions.
+    A stable member name is useful only on such a bus. The embedded bus detects the end of a process at once and
+    reassigns the partitions of that process.
     """
     return url.startswith("kafka:")
 

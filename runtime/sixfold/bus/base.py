@@ -74,11 +74,11 @@ class Channel(Protocol):
     async def receive(self, *, wait_s: float, count: int = 1) -> list[Record]:
         """Returns the next records once there are about `count` of them, or after `wait_s`.
 
-        For one task at a time.
+        Only one task may call this method at a time.
 
-        With `count`, a caller that needs several records wakes up only once. The number is estimated from their size,
-        so there may be fewer or more. If retention deleted the next record, or the log lost its last records, reading
-        continues at the first existing record.
+        With `count`, a caller that needs several records wakes up only once. The number of records is estimated from
+        their size, so there may be fewer or more. If retention deleted the next record, or the log lost its last
+        records, reading continues at the first existing record.
         """
 
     async def store(self, records: Sequence[NewRecord], partitions: Sequence[int]) -> None:
@@ -86,10 +86,11 @@ class Channel(Protocol):
 
         The records must all have the same topic, and must not name a partition.
 
-        A reading channel that has also written may receive the records before they are in the log. They then carry the
-        offset of an earlier record, so that a reader that resumes after this offset misses nothing.
+        A channel that both reads and writes may receive these records before they are in the log. Such records carry
+        the offset of an earlier record, so that a reader that resumes after this offset misses nothing.
 
-        Raises the errors of `Bus.publish`. Some records may then be stored or received in some of the partitions.
+        Raises the errors of `Bus.publish`. After an error, some records may still be stored or received in some of the
+        partitions.
         """
 
     async def send(self, record: NewRecord) -> None:
@@ -250,7 +251,7 @@ class DiskFullError(BusError):
 
 
 class FencedError(BusError):
-    """A rebalance assigned the partition to another member. Nothing was stored. This is expected."""
+    """Nothing was stored, because a rebalance gave the partition to another member. This is a normal event."""
 
 
 class TopicConflictError(BusError):
@@ -283,9 +284,9 @@ class Consumer(Protocol):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Leaves the group, which reassigns the partitions at once, and closes.
+        """Leaves the consumer group and closes this consumer. The group reassigns the partitions at once.
 
-        A waiting fetch ends. The listener is not called.
+        A fetch that is waiting for records ends. The listener for partition changes is not called.
         """
 
     def assignment(self) -> frozenset[TopicPartition]:
@@ -301,18 +302,19 @@ class Consumer(Protocol):
         """
 
     def position(self, partition: TopicPartition) -> int:
-        """The offset at which the next fetch of `partition` continues.
+        """Returns the offset at which the next fetch of `partition` continues.
 
-        All earlier readable records were returned, or precede the start. A fetch also advances it over offsets without
-        a record (transaction markers, compaction, retention). So it reaches the end reported by `Bus.offsets`, on which
-        `sixfold.bus.reader` relies. Raises UsageError for a partition that is not in `assignment()`.
+        Every readable record between the consumer's start offset and this offset has been returned. A fetch also moves
+        the position past offsets without a record (transaction markers, compaction, retention). So the position reaches
+        the end offset that the method `Bus.offsets` reports; the module `sixfold.bus.reader` relies on that. Raises
+        UsageError if the partition is not assigned to this consumer.
         """
 
     def take_deleted(self) -> Mapping[TopicPartition, Offsets]:
-        """Offsets that retention deleted before this consumer read them, by partition, since the last call.
+        """Returns, by partition, the offsets that retention deleted before this consumer read them.
 
-        On the embedded bus, this is the exact number of records. On Kafka, there may have been fewer, because
-        transactions and compaction leave offsets without a record.
+        Each call reports only what is new since the last call. On the embedded bus, each of these offsets is a lost
+        record. On Kafka, fewer records may be lost, because transactions and compaction leave offsets without a record.
         """
 
     def in_transaction(self) -> Mapping[TopicPartition, int]:
@@ -335,8 +337,8 @@ class Consumer(Protocol):
         See "Commit" in this module's docstring.
 
         `state` may only contain partitions whose offset is in `offsets`, and must not be changed afterwards. `metadata`
-        are short texts stored with the committed offsets (`NOTE_CHARS_MAX`, ASCII, no spaces). A commit without one
-        deletes the previous one.
+        has a short text for each partition, stored with its offset: ASCII without spaces, at most `NOTE_CHARS_MAX`
+        characters. Committing an offset without a text deletes the partition's previous text.
         """
 
     async def metadata(self, partition: TopicPartition) -> str:
@@ -356,19 +358,22 @@ class Consumer(Protocol):
 
     @property
     def get_row_nowait(self) -> StateNow | None:
-        """A function like `get_row` that does not wait, for callers that read a row for each event.
+        """A function that reads a table row without waiting; None if the rows are stored in another process.
 
-        None if the rows are in another process.
+        It replaces the async method `get_row` for callers that read a row for each event.
         """
 
     async def get_row(self, table: str, partition: int, key: bytes) -> bytes | None:
-        """Returns a stored row of this consumer's group.
+        """Returns a stored row from a state table of this consumer's group.
 
-        Raises FencedError for a partition that it does not own.
+        Raises FencedError if the consumer does not own `partition`.
         """
 
     async def scan_rows(self, table: str, partition: int) -> list[tuple[bytes, bytes]]:
-        """Returns all rows of a table's partition, sorted by key. Raises FencedError like `get_row`."""
+        """Returns all rows of a table's partition, sorted by key.
+
+        Raises FencedError if this consumer does not own the partition.
+        """
 
     async def seek(self, partition: TopicPartition, offset: int) -> None:
         """Continues reading `partition` at `offset`.
@@ -401,11 +406,10 @@ class Bus(Protocol):
     ) -> None: ...
 
     async def create_topics(self, specs: Sequence[TopicSpec]) -> None:
-        """Creates the missing topics.
+        """Creates the topics in `specs` that do not exist yet.
 
-        Raises TopicConflictError if an existing one has another number of partitions.
-
-        An `expandable` topic may have more partitions than declared.
+        Raises TopicConflictError if an existing topic has a different number of partitions than its spec. If the spec
+        has the flag `expandable`, more partitions are allowed.
         """
 
     async def alter_topic(self, spec: TopicSpec) -> None:
@@ -460,10 +464,10 @@ class Bus(Protocol):
         """
 
     async def in_transaction(self, topics: Sequence[str]) -> dict[TopicPartition, int]:
-        """Number of records, by partition, that cannot be read until an open transaction ends.
+        """Returns the number of records, by partition, that cannot be read until an open transaction ends.
 
-        All records after the first one of the transaction must wait, from any producer. Partitions without such records
-        are omitted. The embedded bus has no such transactions.
+        An open transaction also blocks all records that follow its first record, even those of other producers.
+        Partitions without blocked records are omitted. The embedded bus has no such transactions.
         """
 
     def subscribe(

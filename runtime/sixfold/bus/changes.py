@@ -1,8 +1,9 @@
-"""What has changed on a bus, as data for a backup: topics, records with their offsets, groups' offsets and tables.
+"""Data types and interfaces to export the changes of a bus for a backup, and to import them again.
 
-A bus exports its content as a series of `Page`s. An importer that gets them in order, up to a page that is `complete`,
-has the content of the bus at one moment; `kafka/export/exporter.py` says what that means on Kafka. See
-`sixfold.bus.open_exporter` and `open_importer`.
+A bus exports its topics, records with their offsets, consumer groups' offsets and tables as a series of `Page` objects.
+An importer applies the pages in order. After a page whose field `complete` is true, it has the content of the bus at
+one moment; `kafka/export/exporter.py` says what that means on Kafka. See the functions `open_exporter` and
+`open_importer` in `sixfold.bus`.
 """
 
 from __future__ import annotations
@@ -95,9 +96,9 @@ class Exporter(Protocol):
     async def read(self, positions: Mapping[str, int]) -> Page:
         """Returns the next page of changes for a backup. Raises BusError.
 
-        The page has all topics and committed offsets, the records from `positions` on, and the table rows that changed
-        since the last call. `positions` has the next offset to read for each partition; `position_key` makes its keys.
-        Partitions that are not in it are read from their start.
+        `positions` has the next offset to read for each partition; the function `position_key` makes its keys. Other
+        partitions are read from their start. The page has the records from these offsets on, all topics and committed
+        offsets, and the table rows that changed since the last call.
         """
 
 

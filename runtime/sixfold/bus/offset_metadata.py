@@ -101,9 +101,10 @@ def decode_attempts(position: int, text: str) -> dict[int, int]:
 
 
 def _numbers_of(prefix: str, text: str, *, group: int) -> Sequence[int]:
-    """Decodes the part of `text` that starts with `prefix`: base64url of LEB128 numbers.
+    """Returns the numbers in the part of `text` that starts with `prefix`. They are encoded as LEB128, then base64url.
 
-    Returns no numbers if the part is missing or damaged, or if their count is not a multiple of `group`.
+    The numbers come in groups, and `group` is the size of one. Returns no numbers if the part is missing or damaged, or
+    if the last group is incomplete.
     """
     body = next((each.removeprefix(prefix) for each in text.split(";") if each.startswith(prefix)), "")
     if len(body) > TEXT_CHARS_MAX:

@@ -45,10 +45,10 @@ async def read_to_end(
     records_max: int = 500,
     stalled_s: float = STALLED_S,
 ) -> AsyncGenerator[list[Record], None]:
-    """Yields the remaining records of `consumer` below `ends`, in batches of one partition.
+    """Yields the records of `consumer` until each partition has reached its end offset in `ends`.
 
-    Records beyond the ends, or of other partitions that the consumer reads, may be included. Raises BusUnavailableError
-    if no partition advances for `stalled_s`.
+    Each yielded list has records of one partition. Records after the end offsets, or of other partitions that the
+    consumer reads, may be included. Raises BusUnavailableError if no partition advances for `stalled_s` seconds.
     """
     loop = asyncio.get_running_loop()
     before: dict[TopicPartition, int] = {}
@@ -83,7 +83,7 @@ async def record_at(bus: Bus, partition: TopicPartition, offset: int) -> Record 
 
 
 async def follow(consumer: Consumer) -> AsyncGenerator[list[Record], None]:
-    """Yields the records of `consumer` in batches until cancelled. Raises the errors of `fetch`."""
+    """Yields the records of `consumer` in batches until cancelled. Errors of `consumer.fetch` are passed on."""
     loop = asyncio.get_running_loop()
     while True:
         for records in (await consumer.fetch(wait_s=clocks.until_tick_s(loop.time(), FETCH_ON_S))).values():
@@ -106,7 +106,7 @@ class TopicView:
         *,
         stalled_s: float = STALLED_S,
     ) -> None:
-        """Creates a view of `topic`; `catch_up` reads its events and passes them to `apply`.
+        """Creates a view of `topic`. The method `catch_up` reads the events and passes each to the callback `apply`.
 
         If the bus returns nothing for `stalled_s` seconds, `catch_up` fails, so that no outdated view is used.
         """
@@ -121,9 +121,10 @@ class TopicView:
         self._fresh_s = float("-inf")
 
     async def catch_up(self, *, age_s_max: float = 0.0) -> None:
-        """Applies all events published until now. Does nothing if the last call was less than `age_s_max` ago.
+        """Updates this view with all events that were published to its topic until now.
 
-        Raises BusUnavailableError if not all events could be read. Those that were read have been applied.
+        Does nothing if the last update was less than `age_s_max` seconds ago. Raises BusUnavailableError if not all
+        events could be read. Those that were read have been applied.
         """
         called_s = self._clock.monotonic()
         if called_s - self._fresh_s < age_s_max:

@@ -66,7 +66,10 @@ def too_large(spec: TopicSpec, found: int) -> RecordTooLargeError:
 
 
 def size_bytes(key: bytes | None, value: bytes | None, headers: Sequence[Header]) -> int:
-    """A record's size as compared with its topic's limit: the bytes of key, value, header names and header values."""
+    """Returns the size of a record, which must fit its topic's limit: the bytes of its key, value and headers.
+
+    Both the names and the values of the headers count.
+    """
     size = (len(key) if key else 0) + (len(value) if value else 0)
     for name, data in headers:  # called for every output: a loop takes half the time of a generator
         size += (len(data) if data else 0) + (len(name) if name.isascii() else len(name.encode()))
@@ -81,7 +84,7 @@ def table(name: str) -> None:
 
 
 def offset(partition: TopicPartition, number: int) -> None:
-    """Checks an offset to commit or to seek."""
+    """Raises UsageError if the offset `number` is negative. Used before a commit or a seek."""
     if number < 0:
         raise errors.UsageError(f"{partition.topic}:{partition.partition}: offset {number}, expected 0 or more")
 

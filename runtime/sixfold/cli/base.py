@@ -44,11 +44,11 @@ if TYPE_CHECKING:
 
 
 class AppReferenceError(errors.UsageError):
-    """The named code cannot be imported, or contains no function."""
+    """The module or file that the user named, for example with `--app`, cannot be imported or has no function."""
 
 
 def is_reference(text: str) -> bool:
-    """Whether `text` refers to user code and not to an installed function."""
+    """Whether `text` names user code (`MODULE:ATTRIBUTE` or a `.py` file) instead of an installed function."""
     return ":" in text or text.endswith(".py")
 
 
@@ -302,13 +302,16 @@ def running_system(ctx: typer.Context) -> system_file.System | None:
 
 
 def catalog(chosen: Settings) -> capability.Catalog:
-    """Returns the catalogue of the capabilities and user functions that `--only` and `--app` select in `chosen`."""
+    """Returns the catalog of the capabilities and user functions that the options `--only` and `--app` select."""
     functions = [function for app in chosen.apps for function in functions_in(app)]
     return capability.installed(functions, only=chosen.only)
 
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
-    """Runs `coroutine` on uvloop. Prints a SixfoldError and exits with code 1, or 2 for a UsageError."""
+    """Runs `coroutine` on uvloop. If it raises a SixfoldError, prints the error and exits.
+
+    The exit code is 1, or 2 for a UsageError.
+    """
     try:
         import uvloop
 
@@ -329,9 +332,10 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
 
 @contextlib.asynccontextmanager
 async def process(ctx: typer.Context, events: Iterable[type[Event]] | None = None) -> AsyncIterator[Process]:
-    """Opens the bus and yields a `Process` for one command. Closes both afterwards.
+    """Opens the bus and yields a `Process` object for one CLI command. Closes both afterwards.
 
-    The process can decode the event types `events`. None means the types of all capabilities, which are slow to import.
+    `events` lists the event classes that the object can decode. None means all installed event classes, which are slow
+    to import.
     """
     chosen = settings(ctx)
     registry = known(ctx).events_only.registry if events is None else TypeRegistry(events)

@@ -59,7 +59,10 @@ class _SkippedError(Exception):
 
 
 async def examine(settings: base.Settings, port: int) -> list[Result]:
-    """Runs all checks. `port` is where the gateway will listen. Raises UnknownNameError for a wrong `--only`."""
+    """Runs all checks of `sixfold doctor`. `port` is where the gateway will listen.
+
+    Raises UnknownNameError if the option `--only` names an unknown capability.
+    """
     installed = capability.installed(only=settings.only)
     async with contextlib.AsyncExitStack() as stack:
         system = _System(settings, installed, stack)
@@ -199,7 +202,7 @@ class _System:
                 yield Problem(f"{each.name} is stopped", f"sixfold start {each.name}", is_warning=True)
 
     def port(self, port: int) -> Iterator[Problem]:
-        """Reports a problem if no system runs and the gateway could not listen on `port`."""
+        """Reports a problem if `port` is not available for the gateway. Skips the check while Sixfold is running."""
         if self._status is None:
             try:
                 with listener.listening(plan.HOST, port):
@@ -257,7 +260,10 @@ class _System:
         return {each.name: f"{each.status}: {each.reason}" for each in found if not each.well}
 
     def topics(self) -> Iterator[Problem]:
-        """Finds topics that differ from their declaration, and functions with state whose topics do not match."""
+        """Yields a problem for each topic that differs from its declaration.
+
+        Also yields one for each function that keeps state by key, if its topics have different numbers of partitions.
+        """
         existing = self._topics
         if existing is None:
             raise _SkippedError("the bus cannot be read")

@@ -172,7 +172,7 @@ async def reported(process: Process) -> dict[str, FunctionReport]:
 
 
 async def _on_bus(ctx: typer.Context) -> dict[str, Running]:
-    """Reads the status of the running functions from the bus, by name. If the bus fails, prints a warning."""
+    """Returns each running function's status by name, as reported on the bus. Prints a warning if the bus fails."""
     chosen = base.settings(ctx)
     if chosen.bus_url == base.BUS_URL and not (chosen.data_dir / "bus").exists():
         return {}
@@ -221,9 +221,10 @@ def _running(system: system_file.System, data_dir: Path) -> dict[str, Running]:
 
 
 def _declared(others: Iterable[Running], rows: Iterable[DeclaredFunction], running: Mapping[str, Running]) -> Table:
-    """Returns the table of `sixfold functions`, with the status from `running`.
+    """Builds the table that the command `sixfold functions` prints.
 
-    `others` are running functions whose declaration is unknown; they come first. `rows` are the declared functions.
+    It first lists `others`, the running functions whose declaration is unknown, and then `rows`, the declared
+    functions. `running` maps a function's name to its status.
     """
     table = Table("Function", "Summary, consumes (←) and emits (→)", show_lines=True)
     table.columns[0].no_wrap = True
@@ -273,7 +274,7 @@ def top(
 
 @contextlib.asynccontextmanager
 async def _source(ctx: typer.Context) -> AsyncIterator[Callable[[], Awaitable[Functions]]]:
-    """Yields a callable that fetches the status of all functions. It asks the gateway if one runs, else the bus."""
+    """Yields a callable that fetches the status of all functions: from the gateway if one runs, else from the bus."""
     recorded = system_file.read(base.settings(ctx).data_dir)
     if recorded is not None and recorded.bus_url == base.settings(ctx).bus_url:
         async with await base.gateway_client(ctx) as client:

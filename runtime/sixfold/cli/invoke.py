@@ -103,7 +103,10 @@ async def _invoke_from(
 
 
 def function_of(ctx: typer.Context, name: str) -> AnyFunction:
-    """The function named `name`: an installed one, or user code given by reference. Raises UsageError."""
+    """Returns the function that `name` refers to. Raises UsageError.
+
+    `name` is the name of an installed function, or a reference to user code such as `app.py` or `module:attribute`.
+    """
     if not base.is_reference(name):
         return base.known(ctx).function(name)
     found = base.functions_in(name)
@@ -115,9 +118,10 @@ def function_of(ctx: typer.Context, name: str) -> AnyFunction:
 
 @contextlib.asynccontextmanager
 async def _process(ctx: typer.Context, *, emit: bool) -> AsyncIterator[Process]:
-    """Yields the `Process` in which the function is called.
+    """Yields the `Process` in which `sixfold invoke` calls the user's function.
 
-    It has no bus if the embedded bus does not exist yet and `emit` is false. So a dry run does not create the bus.
+    The process gets no bus if `emit` is false and the embedded bus does not exist yet. So a dry run does not create the
+    bus.
     """
     chosen = base.settings(ctx)
     if emit or chosen.bus_url != base.BUS_URL or (chosen.data_dir / "bus").exists():

@@ -34,7 +34,7 @@ class Verb(NamedTuple):
 
 
 class LazyGroup(typer.core.TyperGroup):
-    """A command group that imports a command only when it is called. A subclass lists the commands in `verbs`."""
+    """A command group that imports a command only when it is called. A subclass lists them in the method `verbs`."""
 
     _summarising = False
 
@@ -90,10 +90,10 @@ def _import_structlog() -> None:
 
 
 def load(name: str, verb: Verb, words: Sequence[str] = (), *, has_apps: bool = False) -> Any:
-    """Imports and builds the command `name`, which `verb` describes.
+    """Imports and builds the CLI command `name`. `verb` says where its code is.
 
-    `words` follow `name` on the command line. If the first one names a subcommand, only that one is built. `has_apps`
-    is whether the global option `--app` is set.
+    `words` holds the arguments that follow the command's name. If the first argument names a subcommand, only that
+    subcommand is built. `has_apps` says whether the global option `--app` is set.
     """
     has_apps = has_apps or any(word.partition("=")[0] == "--app" for word in words)
     if name != "run" and not (name == "up" and has_apps):  # users' code may use all of structlog
@@ -299,7 +299,10 @@ def _answered(words: list[str], call: Callable[[], Any]) -> Any:
 
 
 def _write_traceback(error: Exception, words: list[str]) -> str:
-    """Appends the traceback to a log file in the data directory. Returns where it can be found."""
+    """Appends the traceback to a log file in the data directory. Returns a message that says where the traceback is.
+
+    `words` is the list of command-line arguments, which may name the data directory.
+    """
     from sixfold.cli import base
 
     text = "".join(traceback.format_exception(error))

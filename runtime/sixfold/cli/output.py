@@ -29,10 +29,10 @@ from sixfold_events.type_registry import TypeRegistry
 
 
 def as_json(record: bus.Record, registry: TypeRegistry) -> dict[str, Any]:
-    """The record as a CloudEvent in JSON format, with the extensions topic, partition and offset.
+    """Returns `record` as a CloudEvent in JSON format, with the extensions topic, partition and offset.
 
-    If it cannot be decoded, `data_base64` has its value and the extension `decodeerror` has the reason. Source:
-    CloudEvents JSON Format 1.0.2.
+    If the record's value cannot be decoded, the result has the raw value in the field `data_base64` and the reason in
+    the extension `decodeerror`. Source: CloudEvents JSON Format 1.0.2.
     """
     attributes = cloudevents.attributes_of(record.headers, record.timestamp_ms, record.value)
     item: dict[str, Any] = {
@@ -121,7 +121,10 @@ JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON for machine
 
 
 def errors_redirected() -> None:
-    """Call this after standard error was redirected to a file. Rich decides about colours only when it is set up."""
+    """Sets up the console for errors again. Call this after standard error was redirected to a file.
+
+    The library Rich decides whether to use colours only when a console is set up.
+    """
     Console.__init__(errors, stderr=True, emoji=False)
 
 
@@ -156,7 +159,7 @@ def as_failure(error: BaseException) -> SixfoldError | None:
 
 
 def cause(error: BaseException) -> BaseException:
-    """Returns the only exception inside `error`, if that is an exception group with one member; else `error` itself."""
+    """Unwraps an exception group that contains exactly one exception. Returns any other error unchanged."""
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     return error
@@ -220,7 +223,7 @@ def fit(table: Table, *spare: str) -> Table:
 
 
 def _room(column: Column) -> int:
-    """Minimum width of a column with its border, without breaking words if possible."""
+    """Returns the minimum width of a table column, including its border. Words stay whole unless they are too long."""
     texts = [Text.from_markup(str(cell)).plain for cell in (column.header, *column.cells)]
     parts = [part for text in texts for part in (text.splitlines() if column.no_wrap else text.split())]
     return 3 + min(max(map(cell_len, parts), default=0), column.min_width or WIDE)

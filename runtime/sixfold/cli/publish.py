@@ -70,7 +70,8 @@ def _struct(cls: type[Any], outer: tuple[type[Any], ...]) -> dict[str, Any]:
 def _value(hint: Any, name: str, outer: tuple[type[Any], ...]) -> Any:
     """Returns a sample JSON value of the type `hint`, for the field `name`.
 
-    `outer` are the structs around the field. A list or map of one of them stays empty, which ends the recursion.
+    `outer` lists the struct types that enclose the field. A list or map of such a type stays empty, to end the
+    recursion.
     """
     origin, arguments = typing.get_origin(hint), typing.get_args(hint)
     if hint is str:
@@ -386,7 +387,7 @@ class _Published:
 
 
 async def _store(process: Process, ahead: list[Piece], pieces: AsyncIterator[Piece], published: _Published) -> None:
-    """Publishes all input records, part by part, and reports the stored ones to `published`.
+    """Publishes all input records, part by part, and notes the stored records in the tracker `published`.
 
     `ahead` holds the first part, and `pieces` yields the rest. An error's message says which input lines were stored.
     """

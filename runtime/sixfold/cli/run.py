@@ -93,7 +93,7 @@ async def changes(roots: Sequence[Path], stopping: asyncio.Event) -> AsyncIterat
 
 
 def broken(paths: Iterable[Path]) -> str:
-    """Error message for the first of `paths` that does not compile; empty if all do."""
+    """Compiles the Python files in `paths`. Returns an error message for the first that fails; empty if none does."""
     for path in paths:
         try:
             compile(path.read_bytes(), str(path), "exec")
@@ -167,8 +167,8 @@ def _say_reload(text: str) -> None:
 def _detach(data_dir: Path) -> Callable[[], None]:
     """Forks, so that the command continues in the background. Returns a callback, in the child process only.
 
-    The child calls the callback when it is ready. Its output then goes to a log file, and the parent exits. If the
-    child ends before that, the parent exits with the child's exit code.
+    When the child is ready, it calls the callback. The child's output then goes to a log file, and the parent exits. If
+    the child ends before it is ready, the parent exits with the child's exit code.
     """
     reading, writing = os.pipe()
     if child := os.fork():

@@ -45,10 +45,10 @@ RegistryOption = Annotated[
 
 
 def subject(ctx: typer.Context, folder: Path | None) -> tuple[Path, list[type[Event]]]:
-    """Returns the folder of frozen schemas, and the event classes whose schemas belong there.
+    """Returns the folder with the saved ("frozen") schemas, and the event classes whose schemas belong there.
 
-    These are the classes of --app, or all classes without --app. A class that writes JSON has an Avro schema too, which
-    describes its fields. If Avro has no type for one of them, the class is omitted with a warning.
+    These are the classes of `--app`, or all classes if that option is not set. A class that writes JSON has an Avro
+    schema too, which describes its fields. A class is omitted with a warning if Avro has no type for a field.
     """
     known = base.known(ctx)
     classes = [cls for cls in known.events.values() if _is_described(cls)]
@@ -185,9 +185,9 @@ async def _both(
 
 
 def _before(cls: type[Event], folder: Path) -> _Named:
-    """Returns the schema saved by `sixfold schema freeze` with which the event class `cls` is compared.
+    """Returns the saved schema to compare the event class `cls` with. `sixfold schema freeze` saves such schemas.
 
-    It is the newest version in `folder` that is older than `cls`. If there is none, it is the newest in `folder`.
+    Takes the newest version in `folder` that is older than the class's version. If there is none, takes the newest.
     """
     declared = cls.__event__
     versions = sorted(int(path.stem[1:]) for path in (folder / declared.type).glob("v*.avsc"))

@@ -153,9 +153,10 @@ def _coloured(state: str) -> str:
 
 
 class Starting:
-    """Shows the progress of `sixfold up` on `console`. Calls `started` when all processes are ready or have failed.
+    """Shows the progress of `sixfold up` on a console.
 
-    Implements `supervisor.Watch`. Use it as a context manager.
+    Calls the constructor's callback `started` when all processes are ready or have failed. Implements
+    `supervisor.Watch`. Use it as a context manager.
     """
 
     def __init__(self, console: Console, *, started: Callable[[SystemStatus], None]) -> None:
@@ -347,9 +348,10 @@ def _absolute(app: str) -> str:
 
 
 def _detach(settings: plan.Settings, *, as_json: bool) -> None:
-    """Forks, and returns only in the new process, which has its own session and must print the system's status as JSON.
+    """Forks, so that the system runs in the background. Returns only in the child, which has its own session.
 
-    The old process waits for that line, shows it, and exits. If the new one ends first, it shows that one's error.
+    The child must print the system's status as one line of JSON. The parent waits for that line, shows it, and exits.
+    If the child ends before it prints the line, the parent shows the child's error.
     """
     log = settings.data_dir / logs.FOLDER / "up.log"
     log.parent.mkdir(exist_ok=True, mode=0o700)

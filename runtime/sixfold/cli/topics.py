@@ -70,10 +70,10 @@ async def read(
     follow: bool,
     count: int | None = None,
 ) -> AsyncIterator[bus.Record]:
-    """Yields records from `start`, at most `count`.
+    """Yields the records of `partitions`, beginning at the position `start`. `count` limits their number.
 
-    Without `follow`, ends at the current ends of the partitions. Raises BusUnavailableError if the bus fails before
-    that.
+    If `follow` is false, stops at the current ends of the partitions, and raises BusUnavailableError if the bus fails
+    before they are reached.
     """
     if not follow and start == bus.LATEST:
         return

@@ -33,7 +33,7 @@ class _Tagged(msgspec.Struct, tag_field="kind", tag=str.lower, omit_defaults=Tru
 
 
 class Link(_Tagged):
-    """A link to a page of the dashboard panel named `panel`. The panel gets `query` as `View.query`."""
+    """A link to a dashboard page. The field `panel` names the panel, and `query` has the parameters passed to it."""
 
     text: str
     panel: str
@@ -60,7 +60,7 @@ class Code(_Tagged):
 
 
 class Action(_Tagged):
-    """A button. Only `View.action` creates one."""
+    """A button on a dashboard page. Create it only with the method `View.action`."""
 
     id: str
     label: str
@@ -122,7 +122,7 @@ class Facts(_Tagged):
 
 
 class Table(_Tagged):
-    """Rows that the reader can filter and sort. `empty` is shown if there are none."""
+    """A dashboard table that the user can filter and sort. Without rows, it shows the text in the field `empty`."""
 
     title: str
     columns: Sequence[str]
@@ -195,7 +195,7 @@ class Quorum(_Tagged):
 
 
 class Node(msgspec.Struct, omit_defaults=True):
-    """A node in a `Graph` diagram. A click on it opens the page in `link`."""
+    """A node in a `Graph` diagram. A click on the node opens the page that its field `link` names."""
 
     link: Link
     detail: str = ""

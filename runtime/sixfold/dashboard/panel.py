@@ -63,7 +63,7 @@ class View:
 
     @property
     def is_operator(self) -> bool:
-        """Whether the caller is the operator: signed in with the bootstrap credential, or a session made from it."""
+        """Whether the caller is the operator: a user of the bootstrap credential, or of a session created from it."""
         return bool(self.principal.kind == "operator")
 
     def action(self, label: str, run: Run, *, about: str, confirm: str = "", ask: str = "", tone: Tone = "") -> Action:
@@ -135,7 +135,7 @@ class View:
         return self.is_operator or (panel.permission is not None and await self.may(panel.permission, panel.resource))
 
     def described(self, name: str, operation: str, region: str = account.REGION, /, **given: Any) -> Call:
-        """Builds a `Call` of `operation` of the AWS service `name`, as the signed-in user. Does not execute it."""
+        """Builds an AWS API call for the signed-in user, but does not execute it. `name` is the AWS service."""
         client, by_tls = self._request.client, endpoint.is_by_tls(self._request.scope)
         address = client.host if client else ""
         return Call(str(uuid.uuid4()), name, operation, given, self.principal, address, "dashboard", region, by_tls)

@@ -81,7 +81,7 @@ class Inventory:
         self._task: asyncio.Task[None] | None = None
 
     async def read(self, context: DashboardContext) -> Reading:
-        """Returns a recent snapshot of the functions and topics. If it is due for renewal, starts to read a new one."""
+        """Returns a cached snapshot of the functions and topics. Starts to refresh the cache if it is too old."""
         async with self._starting:
             now_s = self._process.clock.monotonic()
             if self._reading is None or now_s - self._read_s > max(_READING_S_MAX, 2 * self._age_s_max()):

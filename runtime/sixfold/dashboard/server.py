@@ -1,8 +1,8 @@
 """Answers the requests below `/dashboard/`: the page's files, sessions, live pages and actions.
 
-The session is a bearer token that the page keeps for its tab. It is no cookie, because browsers send cookies to all
-ports of a host, and deployed applications listen there too. Source of the stream's format: HTML Living Standard,
-"Server-sent events".
+The session is a bearer token that the page keeps for its browser tab. A cookie is not used, because browsers send
+cookies to all ports of a host, and deployed applications listen on the same host. Source of the format of live updates:
+HTML Living Standard, "Server-sent events".
 """
 
 from __future__ import annotations
@@ -132,7 +132,10 @@ class Dashboard:
     # Sessions.
 
     async def _authenticate(self, request: Request, purpose: tokens.Purpose) -> tuple[tokens.Claims, str]:
-        """Sets the request's principal. Returns the claims of its token, and the secret that signed it."""
+        """Checks the request's token, and stores the authenticated caller in the request.
+
+        Returns the token's claims, and the secret with which the token was signed.
+        """
         token = auth.shown(request.headers.get("authorization", ""))[1]
         claims, known = tokens.parse(token), None
         if claims is not None and claims.purpose == purpose and claims.is_current(self._process.clock.now()):
@@ -273,7 +276,7 @@ def _caller(principal: Principal) -> str:
 
 
 def _prefix(principal: Principal, purpose: tokens.Purpose) -> str:
-    """Returns the prefix of the names of the files that mark a caller's dashboard tokens as revoked."""
+    """Returns a file name prefix for the caller `principal`. Files with this prefix mark revoked dashboard tokens."""
     return f"{purpose}-{hashlib.sha256(_caller(principal).encode()).hexdigest()[:16]}-"
 
 

@@ -1,7 +1,8 @@
 """Calls a function as a worker does, but without publishing, storing or committing. Returns the results.
 
-Used by `sixfold invoke`, `replay` and `shadow`. After `DryRun.keep`, later calls see the rows that earlier ones wrote.
-External side effects of a handler (files, calls to other systems) do happen, and failed attempts are not retried.
+Used by the commands `sixfold invoke`, `replay` and `shadow`. A call sees the table rows of earlier calls if their
+results were passed to the method `DryRun.keep`. External side effects of a handler (files, calls to other systems) do
+happen, and failed attempts are not retried.
 """
 
 from __future__ import annotations
@@ -103,9 +104,9 @@ class DryRun:
         self._seen: set[int | None] = set()
 
     async def call(self, records: Sequence[Record], *, events: Sequence[Any] | None = None) -> list[DryRunResult]:
-        """Returns the result for each of `records`. A batch function gets all of them in one call.
+        """Calls the function with `records`, and returns one result for each. A batch function is called only once.
 
-        `events` are the decoded records, if they are known; filters are not applied then.
+        If the records are already decoded, pass them as `events`. In that case, the function's filters are not applied.
         """
         if self.function.batch is not None:
             return await self._batch(records, events)
@@ -115,9 +116,10 @@ class DryRun:
         return made
 
     def keep(self, made: Iterable[DryRunResult]) -> None:
-        """Treats the successful results in `made` as committed, in memory only.
+        """Treats the successful handler results in the list `made` as committed, in memory only.
 
-        Later calls see their table writes. An "effectively-once" function skips their events if they come again.
+        Later handler calls see the table writes of these results. A function with "effectively-once" delivery skips the
+        handled events if they come again.
         """
         for each in made:
             if each.error is None:
@@ -267,7 +269,10 @@ class Outcome(msgspec.Struct, kw_only=True):
 
 
 def of(made: DryRunResult, outputs: Sequence[NewRecord] | None = None) -> Outcome:
-    """Converts the result of a dry run to JSON values. `outputs`, if given, replace the result's output records."""
+    """Converts `made`, the result of a dry run, to JSON values.
+
+    If `outputs` is given, these records are used instead of the dry run's own output records.
+    """
     records = made.outputs if outputs is None else outputs
     return Outcome(
         outputs=[_cloudevent(event, record) for event, record in zip(made.emitted, records, strict=True)],

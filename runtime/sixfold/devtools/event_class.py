@@ -41,9 +41,9 @@ async def {function}(event: {name}, ctx: Context) -> None:
 
 
 def from_avro(schema: Mapping[str, Any], topic: str, key: str = "") -> str:
-    """The source of a module with an event class for records of `schema` on `topic`, and a function that reads it.
+    """Generates a Python module with an event class for the Avro `schema`, and a handler for these events on `topic`.
 
-    `key` is the name of the field with the record's key, if there is one.
+    Returns the source code. `key` is the name of the field with the record's key, if there is one.
     """
     return _Module(topic, "avro", key).source(schema)
 

@@ -99,9 +99,9 @@ async def invoke_from(
 ) -> list[Invocation]:
     """Calls `function` with `records` of its topics: one call per record, or one call for a batch function.
 
-    The process needs a bus. The initial rows are those stored now, and later records see the writes of earlier ones.
-    Outputs have the same ids as in production. Raises UsageError for records of topics that the function does not
-    consume.
+    The process needs a bus. The function's tables start with the rows that are stored now, and each call sees the
+    writes of earlier calls. Outputs have the same ids as in production. Raises UsageError for records of topics that
+    the function does not consume.
     """
     bus = process.require_bus()
     # A Lambda handler without a configuration has no topics, and accepts records of any topic.

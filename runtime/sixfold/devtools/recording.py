@@ -105,7 +105,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="r
     headers: list[base.Header]
 
     def read(self) -> base.Record:
-        """Returns this recorded line as the `Record` type of the bus."""
+        """Converts this line of a recording to a record of the bus."""
         return base.Record(
             self.topic, self.partition, self.offset, self.timestamp_ms, self.key, self.value, self.headers
         )
@@ -176,7 +176,7 @@ class Recording:
 def write(capture: Recording, path: Path) -> int:
     """Writes the recording `capture` to a new file `path` with mode 0600. Returns the size in bytes.
 
-    Raises CaptureError if the file exists, cannot be written, or would exceed `BYTES_MAX`. No file is left then.
+    Raises CaptureError if the file exists, cannot be written, or would exceed `BYTES_MAX`. No partial file is left.
     """
     encoder, size, count = msgspec.json.Encoder(), 0, 0
     try:
@@ -251,8 +251,9 @@ async def capture(
 ) -> Recording:
     """Makes a recording of at most `count` records, from the offsets in `starts` to the ends of the partitions.
 
-    With `function`, the recording also has its outputs, dead letters and table rows. Raises CaptureError if the records
-    exceed `BYTES_MAX`, NoMomentError, and errors of the bus.
+    If `function` is given, the recording also has that function's outputs, dead letters and table rows. Raises
+    CaptureError if the records are larger than `BYTES_MAX`, and NoMomentError if the function commits too often for a
+    consistent snapshot of its tables. Also raises errors of the bus.
     """
     bus = process.require_bus()
     for cls in (*function.on, *function.emits) if function is not None else ():
@@ -295,7 +296,7 @@ async def moment(
 ) -> tuple[dict[TopicPartition, int], list[Row]]:
     """Returns a consistent snapshot of the function's committed offsets and its table rows.
 
-    Reads again if the function commits meanwhile. Raises NoMomentError after `MOMENTS` attempts.
+    Reads again if the function commits meanwhile. Raises NoMomentError after 20 attempts (`MOMENTS`).
     """
     for _ in range(MOMENTS):
         before = await bus.committed(function.name)

@@ -111,9 +111,10 @@ async def replay(
 
 
 def reflected(capture: recording.Recording) -> dict[int, Reflect]:
-    """Returns when a recording saved each partition's table rows: before, after or while its records were handled.
+    """Returns, for each partition of a recording, at which moment its table rows were saved.
 
-    The result is by partition number, because partitions with the same number share their rows, even across topics.
+    The moment is before, after or while the recorded events were handled. The result is by partition number, because
+    partitions with the same number share their rows, even across topics.
     """
     parts: dict[int, list[recording.Part]] = defaultdict(list)
     for part in capture.head.partitions:
@@ -249,7 +250,10 @@ def pending(found: Iterable[timers.Timer], registry: TypeRegistry) -> list[dict[
 
 
 def _lean(outcome: dry_run.Outcome) -> dry_run.Outcome:
-    """Returns `outcome` with only topic, type, key and data in each output. Ids and times would differ in each run."""
+    """Returns a copy of a handler's `outcome` in which each emitted event has only its topic, type, key and data.
+
+    Ids and times are removed, because they differ in each run.
+    """
     kept = ("topic", "type", "partitionkey", "data")
     outputs = [{name: each[name] for name in kept if name in each} for each in outcome.outputs]
     return msgspec.structs.replace(outcome, outputs=outputs)

@@ -106,9 +106,10 @@ def _too_large(bytes_max: int, files_max: int) -> PackError:
 
 
 def files_in(top: Path, chosen: Callable[[str], bool], check: Callable[[], None], below: str = "") -> Iterator[str]:
-    """Yields the relative paths of the files and links in the tree `top` that `chosen` accepts, sorted by name.
+    """Yields the relative paths of the files and links in the folder `top` and its subfolders, sorted by name.
 
-    Skips `.git` folders. Calls `check` for each entry. `below` is the subfolder to start in. Raises PackError.
+    Skips `.git` folders, and files for which `chosen(path)` is false. Calls `check()` for each entry. `below` is the
+    subfolder to start in. Raises PackError.
     """
     entries = list(islice(os.scandir(top / below), FOLDER_MAX + 1))
     if len(entries) > FOLDER_MAX:
@@ -148,7 +149,7 @@ def _add(archive: tarfile.TarFile, source: Path, path: str, left: int, check: Ca
 
 
 class _Checked:
-    """Wraps a file and calls `check` before each read, so that `check` can abort a long copy by raising an error."""
+    """Wraps a file and calls a given callback before each read. The callback can raise an error to abort a copy."""
 
     def __init__(self, file: BinaryIO, check: Callable[[], None]) -> None:
         self._file = file

@@ -1,8 +1,8 @@
 """Credentials for the gateway: random tokens in callers' files, and their hashes for verification.
 
 A credential consists of two files in `<data_dir>/credentials` (0700). `<kind>-<name>.token` (0600) has the token for
-the caller. `<kind>-<name>.json` has its SHA-256, and attributes that the operator assigned to the owner. A token has
-256 random bits, so a plain hash is sufficient. Deleting the record revokes the access.
+the caller. `<kind>-<name>.json` has the token's SHA-256, and attributes that the operator assigned to the owner. A
+token has 256 random bits, so a plain hash is sufficient. Deleting the JSON file revokes the access.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class CredentialError(errors.SixfoldError):
 
 @dataclass(frozen=True)
 class Principal:
-    """The authenticated caller. In a handler: `request.scope["principal"]`."""
+    """The authenticated caller of an HTTP request. A route's handler finds it in `request.scope["principal"]`."""
 
     kind: str
     """`operator` (the bootstrap credential), `agent` (an instance), or a kind defined by a `Signer`."""
@@ -50,9 +50,9 @@ class Principal:
 
 
 def create(data_dir: Path, *, kind: str, name: str, attributes: Mapping[str, str] | None = None) -> Path:
-    """Creates the credential of `name` unless it exists. Returns the path of its token (0600).
+    """Creates a credential for `name` unless one exists. Returns the path of its token file, which has mode 0600.
 
-    `attributes` replace the stored ones. If they are None, the stored ones stay.
+    If `attributes` is given, it replaces the credential's stored attributes. Otherwise they stay unchanged.
     """
     if not _KIND.fullmatch(kind):
         raise CredentialError(f"credential kind {kind!r}: expected up to 16 lower-case letters")
@@ -78,7 +78,7 @@ def revoke(data_dir: Path, *, kind: str, name: str) -> None:
 
 
 def bootstrap(data_dir: Path) -> Path:
-    """Creates the operator's credential unless it exists. Returns the path of its token (0600)."""
+    """Creates the operator's credential unless it exists. Returns the path of the token file, which has mode 0600."""
     return _create(data_dir, BOOTSTRAP.removesuffix(".token"), Principal("operator", "bootstrap"))
 
 
@@ -96,9 +96,10 @@ def token(path: Path) -> str:
 
 
 def signing_key(path: Path, *, kind: str, name: str) -> tuple[str, str]:
-    """Returns the access key id and the secret to sign requests as the owner of the token in `path`.
+    """Returns the access key id and the secret with which the owner of the token in the file `path` signs requests.
 
-    The secret is the token's SHA-256, because the gateway does not store the token itself. Raises CredentialError.
+    The id is `KIND-NAME`. The secret is the token's SHA-256, because the gateway does not store the token itself.
+    Raises CredentialError.
     """
     return f"{kind}-{name}", _digest(token(path))
 
@@ -163,7 +164,8 @@ class Verifier:
     def signer(self, access_key: str) -> tuple[str, Principal] | None:
         """Returns the secret key and the owner of an AWS access key id; None if the id is unknown.
 
-        The operator's id is `bootstrap`, and its secret is the operator's token. For other ids, see `signing_key`.
+        The operator has the id "bootstrap", with the operator's token as the secret key. The function `signing_key`
+        describes the other ids.
         """
         if access_key != BOOTSTRAP.removesuffix(".token"):
             self._refresh()

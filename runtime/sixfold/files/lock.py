@@ -39,9 +39,10 @@ class FileLock:
         self._tasks = asyncio.Lock()
 
     def acquire(self, *, wait: bool = False) -> None:
-        """Acquires the lock and holds it until `release`.
+        """Acquires the lock and holds it until the method `release` is called.
 
-        If another holder has it, raises LockHeldError. With `wait`, blocks the thread until the lock is free instead.
+        If the lock is already held, raises LockHeldError. If `wait` is true, blocks the thread until the lock is free
+        instead.
         """
         self.path.parent.mkdir(mode=0o700, exist_ok=True)
         descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)

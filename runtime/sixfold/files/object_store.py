@@ -55,7 +55,10 @@ class Store(Protocol):
         """All objects below the folder `prefix`, sorted by name."""
 
     def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
-        """The object, or `size` bytes of it from `start`, fewer at its end. Raises ObjectMissingError."""
+        """Returns the content of the object `name`, or up to `size` bytes of it from the offset `start`.
+
+        Raises ObjectMissingError.
+        """
 
     def create(self, name: str, data: bytes) -> bool:
         """Creates an object atomically. Returns False and changes nothing if it already exists."""

@@ -78,7 +78,7 @@ def check(path: Path) -> None:
 
 @contextlib.contextmanager
 def _draft(path: Path, content: bytes) -> Iterator[Path]:
-    """Creates a synced temporary file beside `path`, deleted at the end.
+    """Writes `content` to a temporary file beside `path` and syncs it. The file is deleted when the `with` block ends.
 
     Converts OSError to PrivateFileError.
     """

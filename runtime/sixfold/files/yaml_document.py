@@ -62,7 +62,7 @@ class Value:
         return found
 
     def number(self, least: int, most: int) -> int:
-        """The text as an integer between `least` and `most`."""
+        """Returns this YAML value as an integer. Raises DocumentError unless it is between `least` and `most`."""
         found = self.text()
         if not (found.isascii() and found.isdigit() and least <= int(found[:20]) <= most):
             raise self.error(f"expected a whole number from {least} to {most}, found {found!r}")

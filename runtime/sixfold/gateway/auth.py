@@ -144,9 +144,9 @@ class Signatures:
         return claim.principal, _again(body, receive)
 
     async def claimed(self, header: str, request: sigv4.Request) -> Claim:
-        """Does the checks of a signed request that need no body, and looks up its access key. Raises Problem.
+        """Looks up the access key of a signed request, and does the checks that need no body. Raises Problem.
 
-        The signature itself is not verified yet. Pass the result to `prove` for that.
+        The signature itself is not verified yet. To verify it, pass the result to the method `prove`.
         """
         try:
             if header:
@@ -162,7 +162,7 @@ class Signatures:
             raise Problem(400, fault.message, headers={"x-amzn-ErrorType": fault.code}) from fault
 
     async def prove(self, claim: Claim, body: bytes) -> None:
-        """Verifies the signature of `claim` with the request's body. Raises Problem."""
+        """Verifies the signature of the request `claim`, which has this `body`. Raises Problem if it is wrong."""
         signed = claim.signed
         try:
             sigv4.verify(signed, claim.request, claim.examined, hashlib.sha256(body).hexdigest(), claim.secret)
@@ -258,7 +258,7 @@ def _request(scope: Scope) -> sigv4.Request:
 
 
 def _again(body: bytes, receive: Receive) -> Receive:
-    """Returns an ASGI `receive` that first delivers `body`, which was already read, and then calls `receive`."""
+    """Wraps the ASGI callable `receive`, so that its first call returns `body`, which was already read."""
     given = False
 
     async def replay() -> Message:

@@ -29,7 +29,7 @@ _SPECIAL = frozenset({"expect", "transfer-encoding", "upgrade", "x-forwarded-for
 
 
 class ParsedRequest(NamedTuple):
-    """The headers and the body of a signed AWS call that the fast parser `read` has accepted."""
+    """The headers and the body of a signed AWS API request, as parsed by this module's fast HTTP parser."""
 
     headers: dict[str, str]
     """Headers by lower-case name."""
@@ -91,7 +91,10 @@ class FastPath:
         self._names = names
 
     def takes(self, call: ParsedRequest, address: str) -> bool:
-        """Whether the Host header of `call` names this gateway. If not, the regular ASGI app rejects the request."""
+        """Whether the Host header of the request `call` names this gateway, so that the fast path may answer it.
+
+        Other requests go to the regular ASGI app, which rejects them.
+        """
         return self._names.has(call.headers.get("host", ""), address)
 
     async def answer(self, call: ParsedRequest, source_ip: str) -> AwsResponse:

@@ -49,9 +49,9 @@ class OldestRecordTimes:
         self._known: dict[At, tuple[float, int]] = {}
 
     async def first(self, wanted: Collection[At]) -> dict[At, int | None]:
-        """Timestamp (Unix milliseconds) of the first record at or after each position; None if there is none.
+        """Returns the time (Unix ms) of the first record at or after each `wanted` position; None if there is none.
 
-        Positions that could not be read within the limits are omitted.
+        A call reads a limited number of partitions, for a limited time. Positions that it could not read are omitted.
         """
         now_s = self._clock.monotonic()
         self._known = {
@@ -183,7 +183,7 @@ class Reports:
         return [each for each in self.newest.values() if not each.stopped and self.silent_s(each, now_s) <= GONE_S]
 
     def gone(self, now_s: float) -> list[ProcessMetricsReported]:
-        """Reports of processes that stopped reporting without a shutdown report."""
+        """Returns the last metrics report of each process that went silent without reporting a shutdown."""
         return [
             each
             for each in self.newest.values()

@@ -78,7 +78,7 @@ class MonitoringApi:
 
     @property
     def monitor(self) -> function_status.FunctionMonitor:
-        """The source of the functions' status."""
+        """The object that provides the current status of the functions."""
         return self._watching
 
     def routes(self) -> list[Route]:
@@ -89,7 +89,7 @@ class MonitoringApi:
         ]
 
     def answered(self, method: str, status: int) -> None:
-        """Counts a response."""
+        """Counts one HTTP response for the gateway's metrics, by request method and status code."""
         self._requests[method if method in _METHODS else "other", status] += 1
 
     def published(self, event_type: str) -> None:

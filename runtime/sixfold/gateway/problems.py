@@ -21,7 +21,7 @@ RETRY_AFTER_S = 1
 
 
 class Problem(errors.SixfoldError):
-    """An error response. `fields` are added to the members that RFC 9457 defines."""
+    """An HTTP error response in the format of RFC 9457. Extra keyword arguments become extra fields of its body."""
 
     def __init__(
         self, status: int, detail: str, *, headers: Mapping[str, str] | None = None, **fields: str | int
@@ -70,5 +70,5 @@ def of(error: Exception) -> Problem:
 
 
 async def handle(_request: Request, error: Exception) -> Response:
-    """Exception handler for Starlette."""
+    """Converts an exception to an HTTP error response. Starlette calls this as its exception handler."""
     return response(of(error))

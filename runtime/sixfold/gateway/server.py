@@ -1,6 +1,6 @@
-"""The gateway's server process: uvicorn on a socket of the supervisor, or on `--host` and `--port`.
+"""The gateway's server process. It runs uvicorn on a socket from the supervisor, or on `--host` and `--port`.
 
-Several gateways with a `--number` share the supervisor's socket.
+Several gateway processes can share the supervisor's socket. Each of them is then started with the option `--number`.
 """
 
 from __future__ import annotations
@@ -43,9 +43,9 @@ _AGAIN_S = 1.0
 
 
 async def take_turns(listen: socket.socket, protocol: Callable[[], asyncio.Protocol], clock: clocks.Clock) -> None:
-    """Accepts connections on `listen` until cancelled.
+    """Accepts connections on the socket `listen` until cancelled.
 
-    Waits briefly after each one, so that other gateways on the same socket accept the next one.
+    Waits briefly after each connection, so that other gateways on the same socket can accept the next connection.
     """
     loop = asyncio.get_running_loop()
     while True:
@@ -81,7 +81,7 @@ Many systems allow 1,024 open files per process, which leaves as many for authen
 
 
 class _NobodyWaits:
-    """A stand-in for the asyncio event that uvicorn sets on a request. Requests that bypass ASGI do not need it."""
+    """A dummy for the `asyncio.Event` that uvicorn sets for each request. It is used for requests that bypass ASGI."""
 
     def set(self) -> None:
         """Does nothing, because no task waits for this stand-in for an `asyncio.Event`."""
@@ -236,7 +236,10 @@ class BoundedProtocol(HttpToolsProtocol):
 
 
 def of(direct: FastPath, clock: clocks.Clock) -> type[BoundedProtocol]:
-    """Creates the HTTP protocol class for one server. The class passes small signed AWS calls to `direct`."""
+    """Creates the HTTP protocol class for one server.
+
+    The class passes small signed AWS calls to `direct`, which handles them on a faster path.
+    """
     own = {"direct": direct, "clock": clock, "strangers": collections.OrderedDict()}
     return type("DirectProtocol", (BoundedProtocol,), own)
 

@@ -86,7 +86,7 @@ class AnnouncedSchemas:
         return canonical.parse(self._texts[name]) if name in self._texts else None
 
     async def close(self) -> None:
-        """Closes the reader."""
+        """Stops reading schemas from the bus."""
         await self._view.close()
 
     def _take(self, event: Event) -> None:

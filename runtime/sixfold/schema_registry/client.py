@@ -70,7 +70,10 @@ class RegistryClient:
         clock: clocks.Clock | None = None,
         rng: random.Random | None = None,
     ) -> None:
-        """`data_dir` is needed if the URL is `embedded:`, which means the registry in the running gateway."""
+        """Creates a client for the schema registry whose URL is in `settings`.
+
+        The URL `embedded:` means the registry in Sixfold's running gateway. For this URL, `data_dir` is required.
+        """
         if not settings.urls:
             raise errors.UsageError(
                 "no schema registry is configured; set SIXFOLD_REGISTRY_URL, or give --registry URL"
@@ -114,7 +117,7 @@ class RegistryClient:
         return _registered(found)
 
     async def lookup(self, subject: str, schema: Any) -> Registered:
-        """The version of `subject` that equals `schema`. Raises NotRegisteredError."""
+        """Returns the version of `subject` whose schema equals `schema`. Raises NotRegisteredError if there is none."""
         return _registered(await self._ask("POST", f"/subjects/{_quoted(subject)}", _body(schema)))
 
     async def versions(self, subject: str) -> list[int]:
@@ -127,7 +130,10 @@ class RegistryClient:
         return Version(subject, found["version"], found["id"], _parsed(found.get("schema"), f"subject {subject}"))
 
     async def newest(self, subject: str, kind: str) -> Registered:
-        """The newest version of a subject with schemas of type `kind`, PROTOBUF or JSON. Raises NotRegisteredError."""
+        """Returns the newest schema version of `subject`. Raises NotRegisteredError.
+
+        `kind` is the expected schema type: "PROTOBUF" or "JSON".
+        """
         found = await self._ask("GET", f"/subjects/{_quoted(subject)}/versions/latest")
         if (other := found.get("schemaType", "AVRO")) != kind:
             raise RegistryError(f"subject {subject} has schemas of type {other}; expected {kind}")

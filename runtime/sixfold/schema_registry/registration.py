@@ -88,7 +88,7 @@ async def remote(client: RegistryClient, subjects: Iterable[str]) -> dict[str, R
 def plan(schemas: Iterable[Frozen], strategy: Strategy, there: Mapping[str, Remote]) -> list[Step]:
     """Decides for each schema whether it must be registered, is already registered, or is incompatible.
 
-    `there` is what the registry has, by subject. Free of I/O.
+    The argument `there` maps each subject to its current versions in the registry. Does no I/O.
     """
     lines: dict[str, list[tuple[int, Any]]] = {
         subject: [(each.version, each.schema) for each in found.versions] for subject, found in there.items()
@@ -122,7 +122,10 @@ def plan(schemas: Iterable[Frozen], strategy: Strategy, there: Mapping[str, Remo
 
 
 async def apply(client: RegistryClient, steps: Sequence[Step], schemas: Sequence[Frozen]) -> list[Step]:
-    """Registers the schemas of the plan in order. Returns the steps with the registry's ids."""
+    """Registers the new schemas in order. Returns `steps` with the ids that the registry assigned.
+
+    `steps` has one entry for each of `schemas`, which says whether that schema must be registered.
+    """
     done = []
     for step, each in zip(steps, schemas, strict=True):
         if step.action == "register":

@@ -38,7 +38,7 @@ AGAIN_MAX_S = 60.0
 
 
 class _Missing(NamedTuple):
-    """The state of the lookups for a schema id that was not found: since when, when to try again, and why."""
+    """Tracks a schema id that was not found: since when it is missing, why, and when to look it up again."""
 
     since_s: float
     again_s: float
@@ -124,7 +124,7 @@ class SchemaResolver:
         self._learnt.add(unknown.identifier)
 
     async def decoded(self, decode: Callable[[], T]) -> T:
-        """Calls `decode` and returns its result. Raises the errors of `decode` and `resolve`.
+        """Calls `decode` and returns its result. Raises the errors of `decode` and of fetching a schema.
 
         If `decode` raises UnknownSchemaError, fetches the missing schema and calls `decode` once more.
         """
@@ -137,8 +137,8 @@ class SchemaResolver:
     async def register(self, classes: Iterable[type[Event]]) -> None:
         """Makes the schemas of `classes` known to readers. Call it before events of these types are written.
 
-        With a schema registry, registers them there. If it does not respond, waits until it does or the process stops.
-        Without a registry, announces them on the bus. Sixfold's own event types are skipped.
+        With a schema registry, registers the schemas there, and waits until the registry responds or the process stops.
+        Without a registry, announces the schemas on the bus. Sixfold's own event types are skipped.
 
         Raises IncompatibleError if the registry rejects a schema. Raises NotRegisteredError if a schema is missing that
         this process may not register: a Protobuf or JSON schema, or any schema while automatic registration is
@@ -152,10 +152,10 @@ class SchemaResolver:
             await self._register(cls, self._patiently)
 
     async def frame(self, cls: type[Event]) -> avro.SchemaIdPrefix | None:
-        """Makes the schema of `cls` known to readers, and returns the schema id prefix for its records.
+        """Makes the schema of `cls` known to consumers, and returns the prefix with the schema id for its records.
 
-        None means that records carry the schema's fingerprint as their id. Raises the errors of `register`, and
-        RegistryUnavailableError if the registry does not respond.
+        Returns None if the records use the schema's fingerprint as the id. Raises the same errors as the method
+        `register`, and RegistryUnavailableError if the registry does not respond.
         """
         if self._client is None:
             await self._announce(announcements.users_types([cls]))
@@ -267,7 +267,7 @@ async def decoded(process: Process, decode: Callable[[], T]) -> T:
 
 
 async def frame_of(process: Process, cls: type[Event]) -> avro.SchemaIdPrefix | None:
-    """Publishes the schema of `cls` for readers, and returns the prefix with the schema id for its records.
+    """Publishes the schema of the event class `cls`. Returns the prefix with the schema id that begins each record.
 
     Returns None if records use the schema's fingerprint as the schema id.
     """

@@ -170,7 +170,7 @@ def _choice(kind: type[E], text: str, default: E, name: str) -> E:
 
 
 def subject_of(strategy: Strategy, topic: str, schema: Any) -> str:
-    """Returns the schema registry's subject name for `schema` on `topic`, by the naming `strategy`."""
+    """Returns the schema registry's subject name for `schema` on `topic`. `strategy` is the naming rule to use."""
     record = canonical.full_name(schema)
     match strategy:
         case Strategy.TOPIC:

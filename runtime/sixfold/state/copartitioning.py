@@ -43,7 +43,7 @@ class Copartitioning:
     """Checks that a function's events arrive in the partition that holds the state of their key."""
 
     def __init__(self, function: AnyFunction, bus: Bus, names: Sequence[str]) -> None:
-        """Prepares the partitioning checks for `function`. `names` are the topics that its worker reads."""
+        """Prepares to check that the records for `function` are in the right partitions. `names` lists its topics."""
         self._function = function
         self._bus = bus
         # The framework selects the partitions of the others: a retry keeps the number of the original record.
@@ -64,7 +64,7 @@ class Copartitioning:
     def checked(self, decode: Callable[[Record], Any]) -> Callable[[Record], Any]:
         """Wraps `decode` so that it raises CopartitioningError for an event that is not in the partition of its key.
 
-        Returns `decode` unchanged if the function has no state by key, or rejects such events itself.
+        Returns `decode` unchanged if the consuming function keeps no state by key, or rejects such events itself.
         """
         if not self._function.has_keyed_state or self._function.refuses_misplaced:
             return decode
@@ -92,9 +92,9 @@ class Copartitioning:
         self._check(record)
 
     async def explain(self) -> None:
-        """Checks whether a record was in the wrong partition because the number of its topic's partitions has changed.
+        """Checks whether a record was in the wrong partition because its topic's partition count has changed.
 
-        Call it after a CopartitioningError. If the number has changed, raises a new one that names this cause.
+        Call this after a CopartitioningError. If the count has changed, raises a new error that names this cause.
         """
         record = self._misplaced
         with contextlib.suppress(BusError):

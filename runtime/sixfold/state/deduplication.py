@@ -53,7 +53,7 @@ class Deduplicator:
     """
 
     def __init__(self, number: int, reader: TableReader, keep_s: float, *, ids_max: int = IDS_MAX) -> None:
-        """Remembers an event for `keep_s`, or until `ids_max` newer events were handled."""
+        """Creates a deduplicator that remembers each event for `keep_s` seconds, or until `ids_max` newer ones came."""
         self._number = number
         self._reader = reader
         self._keep_ms = round(keep_s * 1000)
@@ -102,7 +102,8 @@ class Deduplicator:
     def add(self, digest: int, now_ms: int) -> None:
         """Remembers that the event with the hash `digest` was handled.
 
-        First add the event's results with `PartitionState.made`, so that the hash is never committed before them.
+        The caller must first pass the event's outputs and table rows to the method `PartitionState.made`. Otherwise the
+        hash could be committed before those results.
         """
         self._fresh.append(digest)
         self._remember((digest,), now_ms)

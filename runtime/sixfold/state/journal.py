@@ -40,8 +40,9 @@ class InHand(NamedTuple):
 class Journal:
     """A memory-mapped file that lists the records that a function's handlers are working on.
 
-    After a crash, the next process reads it to count the interrupted attempts. Each concurrent handler call has its own
-    slot in the file. For speed, `RecordProcessor` writes its slot directly into `memory`.
+    After a crash, the next process reads the file to count the interrupted attempts. Each concurrent handler call has
+    its own slot in the file. For speed, the class `RecordProcessor` writes its slot directly into the attribute
+    `memory`.
     """
 
     def __init__(self, folder: Path, process: str, function: str, slots: int) -> None:
@@ -90,10 +91,10 @@ class Journal:
         return {each: self._partitions.index(each) for each in partitions}
 
     def begin(self, slot: int, records: Sequence[tuple[Record, int]], attempt: int) -> None:
-        """Notes that a handler call starts to work on `records`. `slot` is the call's entry in the journal.
+        """Records in the journal that a handler call starts to work on `records`. `slot` is the index of its entry.
 
-        Each record comes with the number that `Journal.numbers` gave its partition. Offsets must ascend within each
-        partition.
+        `records` has pairs: a record, and its partition's number from the method `numbers`. Offsets must ascend within
+        each partition.
         """
         (first, number), (last, _) = records[0], records[-1]
         if last.offset - first.offset == len(records) - 1 and {each for _, each in records} == {number}:
@@ -111,7 +112,7 @@ class Journal:
         RUN.pack_into(self.memory, at, 0, 0, 0, 0)
 
     def end(self, slot: int) -> None:
-        """Clears the journal's entry `slot`, to note that its handler call has finished its records."""
+        """Notes that a handler call has finished, by clearing `slot`, which is the call's entry in the journal."""
         RUN.pack_into(self.memory, slot * SLOT_BYTES, 0, 0, 0, 0)
 
     def __enter__(self) -> Self:

@@ -44,7 +44,8 @@ class _Kept:
 class Tables:
     """A function's state tables as its handlers see them: the stored rows, overlaid with uncommitted writes.
 
-    Stored rows come from `reader`. They are cached unless it can return them without waiting.
+    Stored rows are read through a `TableReader`. They are cached only if that reader cannot return them without
+    waiting.
     """
 
     def __init__(self, reader: TableReader, *, rows_max: int = ROWS_MAX, bytes_max: int = BYTES_MAX) -> None:
@@ -60,7 +61,7 @@ class Tables:
 
     @property
     def get_row_nowait(self) -> StateNow | None:
-        """A function like `get_row` that returns the row without waiting; None if the bus cannot read that way."""
+        """A synchronous version of the method `get_row`; None if the bus cannot read rows synchronously."""
         return None if self._stored is None else self._row
 
     def _row(self, table: str, partition: int, key: bytes) -> bytes | None:
@@ -136,23 +137,22 @@ class Tables:
 
     @property
     def written(self) -> bool:
-        """Whether there are table writes that `take` has not yet collected for a commit."""
+        """Whether there are table writes that have not yet been collected for a commit."""
         return bool(self._open)
 
     def take(self) -> State:
         """Returns the table writes since the last call, so that the caller can commit them.
 
-        Commit the results in the order in which they were returned, and call `settled` after each commit.
+        Commit the results of these calls in order, and call the method `settled` after each commit.
         """
         taken, self._open = self._open, {}
         self._taken.append(taken)
         return taken
 
     def settled(self) -> None:
-        """Notes that a commit has succeeded, and moves its writes into the cache.
+        """Moves the writes of the oldest pending commit into the cache. Call this when that commit has succeeded.
 
-        `take` returns the writes for each commit. This method handles the oldest of these sets that is still
-        uncommitted.
+        A commit is pending from the moment when the method `take` returns its writes.
         """
         for place, rows in self._taken.popleft().items():
             kept = self._kept.get(place)

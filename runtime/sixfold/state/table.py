@@ -19,7 +19,7 @@ class TableReader(Protocol):
 
     @property
     def get_row_nowait(self) -> StateNow | None:
-        """A synchronous function that reads one row, like the async `get_row`; None if this reader has none."""
+        """A synchronous version of the method `get_row`; None if this reader cannot read rows synchronously."""
 
     async def get_row(self, table: str, partition: int, key: bytes) -> bytes | None: ...
 
@@ -57,7 +57,7 @@ class Table:
         self._write(key, msgspec.msgpack.encode(value))
 
     def delete(self, key: str) -> None:
-        """Deletes a row when the handler returns."""
+        """Deletes the row `key`. The deletion is stored after the function's handler has returned."""
         self._write(key, None)
 
     def _write(self, key: str, data: bytes | None) -> None:
@@ -78,5 +78,5 @@ class Table:
         return [(key, msgspec.msgpack.decode(value)) for key, value in sorted(rows.items()) if value is not None]
 
     def writes(self) -> Rows:
-        """Returns the rows that the handler has put or deleted (None), encoded for the commit."""
+        """Returns the rows that the handler has written, encoded for the commit. A deleted row has the value None."""
         return {key.encode(): value for key, value in self._writes.items()}

@@ -80,7 +80,7 @@ class Timers:
         return len(self._timers)
 
     def get(self, key: bytes) -> Timer | None:
-        """The timer with this name, or None."""
+        """Returns the timer whose name is `key`, or None."""
         return self._timers.get(key)
 
     def all(self) -> Iterable[Timer]:
@@ -92,7 +92,7 @@ class Timers:
             self._set(key, value)
 
     def wrote(self, rows: Rows) -> None:
-        """Applies a handler's writes to the table of timers: sets each timer, or removes it if the value is None."""
+        """Updates the timers from `rows`, which a handler wrote to the timer table. The value None removes a timer."""
         for key, value in rows.items():
             self._set(key, value)
 

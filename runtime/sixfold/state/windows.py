@@ -155,9 +155,9 @@ class Sliding(_Spec):
 
 @dataclass(frozen=True, kw_only=True)
 class Session(_Spec):
-    """Sessions of a key: events with less than `gap_s` between them.
+    """Session windows: the events of a key are in one session while they are less than `gap_s` seconds apart.
 
-    A session ends `gap_s` after its last event.
+    A session ends `gap_s` seconds after its last event.
     """
 
     gap_s: float
@@ -172,7 +172,7 @@ Spec = Tumbling | Hopping | Sliding | Session
 
 
 class Window:
-    """Lets a handler add values to the time windows that `spec` declares, in the partition of the handled record."""
+    """Lets a handler add values to declared time windows. They are stored in the partition of the handled record."""
 
     def __init__(self, spec: Spec, rows: Rows, on_late: Callable[[], None] = lambda: None) -> None:
         """Creates access to the windows of `spec`, stored in `rows`. `on_late` is called if a value comes too late."""
@@ -181,7 +181,7 @@ class Window:
         self._on_late = on_late
 
     async def add(self, key: str, at_ms: int, value: Any) -> Added:
-        """Adds `value` of an event at `at_ms` to the windows of `key`. Raises WindowError."""
+        """Adds `value` to the time windows of `key`. `at_ms` is the time of the value's event. Raises WindowError."""
         if at_ms < 0:
             raise WindowError(
                 f"{self._spec.name}: the event has the time {at_ms}, expected Unix milliseconds, not negative"

@@ -103,13 +103,16 @@ class Policy:
 
 
 def delay_s(policy: Policy, failures: int, rng: random.Random) -> float:
-    """The wait before the restart after the `failures`-th crash in a row (from 1)."""
+    """Returns the seconds to wait before a restart. `failures` is the number of crashes in a row, at least 1."""
     wait = min(policy.backoff_max_s, policy.backoff_s * 2.0 ** min(failures - 1, 30))
     return wait * (1 + policy.jitter * (2 * rng.random() - 1))
 
 
 def failures_after(policy: Policy, failures: int, ran_s: float) -> int:
-    """Returns the number of crashes in a row, including a new one of a process that ran for `ran_s`."""
+    """Returns a process's new count of crashes in a row, after it ran for `ran_s` seconds and crashed.
+
+    `failures` is the count so far. After a run of at least `policy.steady_s` seconds, the count starts again at 1.
+    """
     return 1 if ran_s >= policy.steady_s else failures + 1
 
 
@@ -138,9 +141,9 @@ class Child:
         spawner: spawn.Spawner | None = None,
         changed: Callable[[Child], None] = lambda child: None,
     ) -> None:
-        """Prepares the process of `spec`, but does not start it.
+        """Prepares the process that `spec` describes, but does not start it.
 
-        `log` is the file for its output. If `log` is None, it shares the supervisor's output.
+        `log` is the file for the process's output. If `log` is None, the process writes to the supervisor's output.
         """
         self.spec = spec
         self.state = State.STOPPED
@@ -194,7 +197,7 @@ class Child:
             await self._moved.wait()
 
     async def stop(self) -> None:
-        """Stops the process and waits for its end. It is killed after the policy's `stop_s`."""
+        """Stops the process and waits for its end. Kills it if it has not ended within its stop timeout."""
         self.apply(Event.STOP)
         await self.until(State.STOPPED)
 
@@ -209,13 +212,16 @@ class Child:
             await self._moved.wait()
 
     async def close(self) -> None:
-        """Cancels remaining tasks after the end of the process."""
+        """Cancels this object's remaining asyncio tasks. Call it after the child process has ended."""
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def apply(self, happening: Event) -> None:
-        """Applies an event to the state machine and executes the action."""
+        """Moves the child process to its next state for the event `happening`.
+
+        Also does what that transition requires, such as starting or terminating the process.
+        """
         before = self.state
         self.state, doing = step(before, happening)
         if doing is Action.SPAWN:

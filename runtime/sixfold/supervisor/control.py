@@ -98,10 +98,10 @@ def matching(names: Sequence[str], known: Sequence[str]) -> tuple[str, ...]:
 async def request(
     data_dir: Path, action: Action, names: Sequence[str] = (), *, timeout_s: float = 60.0
 ) -> dict[str, str]:
-    """Sends a request to the running system. Returns the states of the selected processes.
+    """Sends a request to the running system. Returns the states of the processes that `names` selects.
 
-    `stop` returns after their end, `start` when they are ready. Raises UsageError if no system is running or a name is
-    unknown, and ControlError if the request failed.
+    For the action "stop", it returns when the processes have ended; for "start", when they are ready. Raises UsageError
+    if no system is running or a name is unknown, and ControlError if the request failed.
     """
     status = await ask(data_dir, action, names, timeout_s=timeout_s)
     states = {process.name: process.state for process in status.processes}

@@ -68,9 +68,9 @@ FINISHED_CODE = 79
 
 
 class Lifeline:
-    """A child process's socket to its supervisor. It reports that the child is ready and not blocked.
+    """The socket through which a child process tells its supervisor that it is ready and does not hang.
 
-    The child also learns from it that the supervisor has ended.
+    The child also learns through this socket that the supervisor has ended.
     """
 
     def __init__(self, end: socket.socket, name: str) -> None:
@@ -81,9 +81,9 @@ class Lifeline:
 
     @classmethod
     def from_environment(cls, environment: MutableMapping[str, str]) -> Lifeline | None:
-        """The connection to the supervisor that started this process; None if there is none.
+        """Returns the connection to the supervisor that started this process; None if no supervisor started it.
 
-        Removes its variables from `environment`, and does not pass the socket on to child processes.
+        Removes the connection's variables from `environment`. Child processes do not inherit the connection's socket.
         """
         number = environment.pop(VARIABLE, None)
         name = environment.pop(NAME_VARIABLE, "")
@@ -95,8 +95,8 @@ class Lifeline:
     def ready(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
         """Reports to the supervisor that the process is ready.
 
-        If `loop` is given, it sends a heartbeat every `ALIVE_S` from now on. If the heartbeats stop, the supervisor
-        kills the process as blocked.
+        If `loop` is given, that event loop sends a heartbeat every 15 seconds (`ALIVE_S`) from now on. If the
+        heartbeats stop, the supervisor assumes that the process is blocked and kills it.
         """
         if not self._said:
             self._said = True
@@ -108,7 +108,7 @@ class Lifeline:
                 self._alive(loop)
 
     def alive(self) -> None:
-        """Sends a heartbeat to the supervisor. After the first one, the supervisor expects one every `ALIVE_S`."""
+        """Sends a heartbeat to the supervisor, which from then on expects a heartbeat every `ALIVE_S` seconds."""
         with contextlib.suppress(OSError):  # the supervisor has ended, or does not read
             if self._said:
                 self._end.send(ALIVE, socket.MSG_DONTWAIT)
@@ -118,7 +118,10 @@ class Lifeline:
         loop.call_later(clocks.until_tick_s(loop.time(), ALIVE_S), self._alive, loop)
 
     def watch(self, lost: Callable[[], None], *, grace_s: float = GRACE_S) -> None:
-        """Calls `lost` in a thread when the supervisor has ended, and kills this process after `grace_s`."""
+        """Starts a thread that waits for the supervisor to end.
+
+        When the supervisor ends, the thread calls `lost`, waits `grace_s` seconds, and kills this process.
+        """
 
         def wait() -> None:
             try:
@@ -134,7 +137,10 @@ class Lifeline:
 
 
 async def ready(end: socket.socket) -> bool:
-    """In the supervisor: waits until the child is ready. Returns False if it ended before."""
+    """Waits, in the supervisor, until a child process is ready. Returns False if the child exits first.
+
+    `end` is the supervisor's socket to the child.
+    """
     loop = asyncio.get_running_loop()
     end.setblocking(False)
     try:
@@ -144,9 +150,9 @@ async def ready(end: socket.socket) -> bool:
 
 
 async def silent(end: socket.socket) -> bool:
-    """Waits on the socket `end` until a child process stops sending heartbeats, and returns True then.
+    """Watches the heartbeats that a child process sends to the socket `end`. The supervisor calls this.
 
-    Returns False if the child ends. The supervisor calls this.
+    Returns True when the heartbeats stop, and False if the child exits.
     """
     loop = asyncio.get_running_loop()
     wait_s: float | None = None
@@ -218,7 +224,7 @@ def taken(folder: Path, kind: str) -> Iterator[str]:
 
 
 def _identity_of(places: Path) -> str:
-    """The id of the data directory, created by the first process that needs it."""
+    """Returns the id of the data directory, from a file in the folder `places`. Creates the id if there is none yet."""
     path = places / IDENTITY
     if not path.exists():
         private_files.write_new(path, uuid.uuid4().hex[:12].encode())
@@ -395,10 +401,10 @@ def _signals(process: Process) -> Iterator[None]:
 
 @contextlib.asynccontextmanager
 async def locked(data_dir: Path, name: str, clock: clocks.Clock, *, wait_s: float) -> AsyncIterator[None]:
-    """Holds the lock of `name` in the data directory.
+    """Holds a lock file in the data directory during the `with` block, so that only one process `name` runs.
 
-    Raises AlreadyRunsError if another process holds it for `wait_s`. The kernel releases it when its holder ends, so a
-    crash leaves nothing to clean up.
+    Raises AlreadyRunsError if another process still holds the lock after `wait_s` seconds. The kernel releases the lock
+    when its holder ends, so a crash leaves nothing to clean up.
     """
     folder = data_dir / control.FOLDER
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)

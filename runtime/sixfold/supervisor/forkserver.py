@@ -48,9 +48,9 @@ def fork_server(
 ) -> spawn.ForkServer | None:
     """Imports the system's code, and then forks a fork server: the process from which all others are forked.
 
-    Returns None if this process has several threads, or if the operating system is not supported. Pass the result to
-    `ForkSpawner` as `first`, with the same `modules` and `only`. In forked processes, this function never returns: it
-    raises SystemExit after their work.
+    Returns None if this process has several threads, or if the operating system is not supported. Use the result as the
+    argument `first` of the class `ForkSpawner`, and give that class the same `modules` and `only`, which select what is
+    imported. In forked processes, this function never returns: it raises SystemExit after their work.
     """
     preload(only, modules)
     if not spawn.supports_fork_server() or _threads() != 1:
@@ -132,7 +132,7 @@ def _fillers() -> Iterator[bytes]:
 
 
 def serve_and_run(channel: socket.socket) -> None:
-    """Forks a process for each request on `channel`, until the supervisor ends. Each child runs its module."""
+    """Forks a child for each request on `channel`, until the supervisor ends. Each child runs the requested module."""
     try:
         request = serve(channel)
     except ConnectionError:
@@ -146,10 +146,10 @@ def serve_and_run(channel: socket.socket) -> None:
 
 
 def preload(only: Sequence[str], modules: Sequence[str]) -> None:
-    """Imports what the system's processes run: `modules`, and the code of the capabilities `only` (all if empty).
+    """Imports the code that forked processes will run, and prepares the memory so that they can share it.
 
-    Then freezes the memory for forks. Errors in capabilities are only printed here. The process that needs the code
-    raises them again.
+    Imports `modules` and the capabilities named in `only` (all if it is empty). An error in a capability is only
+    printed here; the process that needs this capability raises the error again.
     """
     gc.disable()  # until `_freeze`; collections would take a sixth of the time of the imports
     for module in (*_MODULES, *modules):
@@ -173,7 +173,10 @@ def preload(only: Sequence[str], modules: Sequence[str]) -> None:
 
 
 def prepare_shared_memory(known: capability.Catalog) -> None:
-    """Builds the schemas of `known`, OpenSSL's tables and the loggers now, so that forked processes share them."""
+    """Loads data before the fork, so that the forked processes share its memory.
+
+    The data is the event schemas in the catalog `known`, OpenSSL's tables, and the loggers.
+    """
     from cryptography.hazmat.primitives import serialization
 
     serialization.load_pem_public_key(_ANY_KEY)
@@ -277,7 +280,10 @@ def fork_orphan() -> int:
 
 
 def prepare_process(request: Request, descriptors: list[int]) -> None:
-    """Sets session, descriptors, environment, arguments and title as if the requested command had been executed."""
+    """Sets up a forked process as if the requested command had been executed.
+
+    This sets the process's session, file descriptors, environment, arguments and title.
+    """
     os.setsid()
     output, errors, *given = descriptors
     _redirect(output, errors)

@@ -61,7 +61,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def installed() -> tuple[Format, ...]:
-    """The formats of the runtime and of all capabilities."""
+    """Returns the formats of stored data that the runtime and all installed capabilities declare."""
     return (*RUNTIME, *(each for provider in capability.discover() for each in provider.formats))
 
 
@@ -99,7 +99,7 @@ def record(data_dir: Path) -> None:
 def _stamp(before: Stamp | None) -> Stamp:
     """Returns the content of `formats.json` for this version of Sixfold.
 
-    Keeps the formats in the old content `before` that the installed code does not know.
+    `before` is the file's old content. Its entries for formats that the installed code does not know are kept.
     """
     formats = {**(before.formats if before else {}), **{each.name: each.version for each in installed()}}
     return Stamp(release=importlib.metadata.version("sixfold"), formats=formats, schemas=sorted(_frozen()))
@@ -130,8 +130,9 @@ def check(
 ) -> list[Finding]:
     """Checks for each format of stored data whether this version of Sixfold can read what is in `data_dir`.
 
-    With the catalogue `known`, also compares the topics with their declarations. With `outside`, also checks data
-    outside the folder, which may need the network. Raises FormatError or OSError if `formats.json` cannot be read.
+    If `known` is given, also compares the topics with their declarations in that catalogue. If `outside` is true, also
+    checks data outside the folder, which may need the network. Raises FormatError or OSError if the folder's file
+    `formats.json` cannot be read.
     """
     stamp, is_embedded = read(data_dir), bus_url.startswith("embedded:")
     formats = {each.name: each for each in installed()}
@@ -212,10 +213,11 @@ def _on_bus(data_dir: Path, stamp: Stamp | None, known: capability.Catalog | Non
 
 
 def _schemas(data_dir: Path, stamp: Stamp | None, existing: Collection[str], declared: Collection[str]) -> Finding:
-    """Checks that this version of Sixfold has the schemas of the system's events in the embedded log.
+    """Checks that this version of Sixfold knows the schemas of the system events stored in the embedded log.
 
-    `stamp` lists the schemas of the version that last used the folder. Only those that this version lacks are searched
-    for, so a record from another program cannot prevent a start. Without `stamp`, any unknown schema fails the check.
+    `stamp` lists the schemas of the Sixfold version that last used `data_dir`. The log is searched only for listed
+    schemas that this version lacks, so a record from another program cannot prevent a start. Without `stamp`, any
+    unknown schema fails the check.
     """
     types = set(_frozen().values())
     lacking = None if stamp is None else set(stamp.schemas) - _frozen().keys()

@@ -60,7 +60,8 @@ async def stop_detached(data_dir: Path) -> bool:
 def _holds(pid: int, descriptor: int) -> bool:
     """Whether process `pid` holds a lock on the file of `descriptor`. Always true on systems without /proc/locks.
 
-    The kernel's list also shows locks of processes in other sandboxes, whose open files cannot be read.
+    It reads /proc/locks, which also lists the locks of processes in other sandboxes. The open files of such processes
+    cannot be read.
     """
     inode = str(os.fstat(descriptor).st_ino)
     try:
@@ -141,7 +142,10 @@ async def run_processes(
 async def _until_stopped(
     children: Sequence[Child], stopping: asyncio.Event, detached: Callable[[], None] | None
 ) -> int:
-    """Starts all processes. Returns the exit code after a stop request, or when no process runs any more."""
+    """Starts `children`, and waits until `stopping` is set or none of them runs any more. Returns the exit code.
+
+    The callback `detached`, if given, is called after the processes have started.
+    """
     asked = asyncio.create_task(stopping.wait())
     starting = asyncio.gather(*map(_start, children))
     tasks: list[asyncio.Future[Any]] = [asked, starting]

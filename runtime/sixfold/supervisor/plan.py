@@ -89,9 +89,9 @@ def plan(
 ) -> tuple[ProcessSpec, ...]:
     """Returns the processes that `sixfold up` must run, in the order of their start.
 
-    `current` has the options of each instance, by service, for services whose instances change over time.
-    `own_functions` names the user's functions, of which each gets its own process. Services without bus access come
-    last, because they need the gateway.
+    Some services have instances that come and go. `current` maps the name of such a service to the options of each
+    instance that it has now. `own_functions` names the user's functions that each get their own process. Services
+    without bus access come last, because they need the gateway.
     """
     capabilities = tuple(capabilities)
     specs = [
@@ -115,12 +115,12 @@ def plan(
 
 
 def run_command(settings: Settings, name: str) -> tuple[str, ...]:
-    """Returns the command that runs the function `name`. If `name` is `ALL`, it runs all installed functions."""
+    """Returns the command line that runs the function `name`. The name "--all" runs all installed functions."""
     return (*_sixfold(settings, bus=True), name)
 
 
 def apart(functions: Iterable[AnyFunction]) -> list[str]:
-    """Returns the names of the `functions` that consume topics. Each of them needs its own process."""
+    """Returns the names of those functions that consume topics. Each such function needs its own process."""
     return [each.name for each in functions if each.topics or each.topic_patterns]
 
 
@@ -174,7 +174,7 @@ class Command(NamedTuple):
 
 
 def read_command(words: Sequence[str]) -> Command:
-    """Parses a command that `plan` or `run_command` created. `words` starts with `--data-dir`."""
+    """Parses the command line of a supervised process, as this module builds it. The first word is `--data-dir`."""
     place = next(index for index in range(0, len(words), 2) if words[index] == "run")
     before = list(zip(words[:place:2], words[1:place:2], strict=True))
     given = dict(before)

@@ -73,9 +73,9 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def ask(channel: socket.socket, request: Request, descriptors: Sequence[int]) -> Answer:
-    """In the supervisor: sends a request to the fork server and returns the answer.
+    """Sends a request from the supervisor to the fork server, and returns the answer.
 
-    `channel` is non-blocking. Raises OSError if the fork server has ended.
+    `channel` must be a non-blocking socket. Raises OSError if the fork server has ended.
     """
     loop = asyncio.get_running_loop()
     data = msgspec.json.encode(request)
@@ -165,7 +165,7 @@ class ChildProcess(Protocol):
         """Sends a signal. Raises ProcessLookupError if the process has ended."""
 
     async def wait(self) -> int:
-        """Waits for the end.
+        """Waits until the process has ended.
 
         Returns the exit code, or the negative number of the signal that ended the process.
         """
@@ -210,10 +210,11 @@ class ForkSpawner:
         only: Sequence[str] = (),
         first: ForkServer | None = None,
     ) -> None:
-        """`environment` and `log` are the fork server's environment variables and the file for its output.
+        """Creates a spawner that starts processes through a fork server.
 
-        The fork server imports `modules` and the code of the capabilities `only` (all if empty). `first` is a running
-        fork server to use instead of starting one. If it ends, another one is started.
+        The server gets the variables in `environment`, and writes its output to the file `log`. It imports `modules`,
+        and the capabilities named in `only` (all if empty). `first` is a server that already runs; a new one is then
+        started only after that server has ended.
         """
         self._preloaded = (",".join(only), *modules)
         self._first = first
@@ -391,7 +392,10 @@ def supports_fork_server() -> bool:
 
 
 class _Asking:
-    """Counts the pending forks of this process, and remembers the value of its child-subreaper flag before them."""
+    """Counts the forks that this process is waiting for, during which it adopts orphans (is a child subreaper).
+
+    It also stores the earlier value of Linux's child-subreaper flag, which is restored after the last fork.
+    """
 
     count = 0
     was = 0
@@ -399,9 +403,9 @@ class _Asking:
 
 @contextlib.contextmanager
 def _adopting() -> Iterator[None]:
-    """Makes this process the parent of orphaned descendants (a child subreaper) while the context is open.
+    """Makes this process the parent of orphaned descendants (a child subreaper) during the `with` block.
 
-    It must not stay one: it would have to reap all orphans, for example those that a build leaves.
+    The process must not stay a subreaper: it would have to reap all orphans, for example those that a build leaves.
     """
     if not _Asking.count:
         _Asking.was = _adopt_orphans(1)

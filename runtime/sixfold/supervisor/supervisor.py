@@ -85,7 +85,7 @@ class Supervisor:
         """Set this event to stop the system."""
 
     async def run(self) -> None:
-        """Starts all processes, waits for `stopping`, and stops them. Raises SixfoldError if the start fails."""
+        """Starts all processes, and stops them when `self.stopping` is set. Raises SixfoldError if the start fails."""
         settings = self._settings
         data_dir = settings.data_dir
         if (data_dir / system_file.RESTORING_FILE).exists():
@@ -121,7 +121,7 @@ class Supervisor:
         )
 
     async def start(self, names: Sequence[str]) -> None:
-        """Starts the processes that `names` select. Returns when they are ready.
+        """Starts the processes with the given names or name prefixes. Returns when they are ready.
 
         Raises UsageError for an unknown name, and ControlError if a process crashes repeatedly.
         """
@@ -248,9 +248,10 @@ class Supervisor:
 
 
 def fork_server(settings: plan.Settings) -> spawn.ForkServer | None:
-    """Forks the first fork server of a `Supervisor` from this process; None if that is not possible.
+    """Starts a supervisor's first fork server, which creates the other processes. Returns None if this is impossible.
 
-    Call it before this process opens files or imports the user's apps, because forked processes inherit both.
+    The server is a fork of this process. So call this function before opening files or importing the user's apps,
+    because forked processes inherit both.
     """
     return forkserver.fork_server(_environment(), _log(settings), modules=_modules(settings), only=settings.only)
 

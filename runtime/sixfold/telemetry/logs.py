@@ -199,10 +199,10 @@ def _hidden(name: str, value: Any, depth: int) -> Any:
 
 
 class BoundedFile:
-    """A text file for appending, limited to `bytes_max`. The previous file is kept as `<name>.1`.
+    """A text file for appending, with a size limit. When it is full, it is renamed to `<name>.1` and a new file begins.
 
-    With `redirect`, the process's standard output and error also go to the file, even after rotations. So the log
-    contains stray prints and tracebacks.
+    With the option `redirect`, the process's standard output and error also go to the file, even after such a rotation.
+    So the log contains stray prints and tracebacks.
     """
 
     def __init__(self, path: Path, *, bytes_max: int = BYTES_MAX, redirect: bool = False) -> None:
@@ -282,7 +282,7 @@ class _Forward(logging.Handler):
 
 
 def to_file(path: Path, *, redirect: bool = False, bytes_max: int = BYTES_MAX, **bound: str) -> BoundedFile:
-    """Starts logging JSON lines to `path`, each with the fields `bound` (for example process="gateway")."""
+    """Starts logging JSON lines to `path`. Extra keyword arguments, like process="gateway", are added to each line."""
     file = BoundedFile(path, redirect=redirect, bytes_max=bytes_max)
     _configure([structlog.processors.format_exc_info, hide, _as_json], structlog.WriteLoggerFactory(file))  # type: ignore[arg-type]
     _capture()

@@ -243,7 +243,10 @@ def _histogram(
 
 
 def render(samples: Iterable[Sample], more: Iterable[Metric] = ()) -> str:
-    """Renders the samples in Prometheus's format, grouped by metric. `more` are metrics of capabilities."""
+    """Renders the samples in Prometheus's text format, grouped by metric.
+
+    The argument `more` defines further metrics, which capabilities add to the built-in ones.
+    """
     grouped: dict[str, list[Sample]] = {}
     for sample in samples:
         grouped.setdefault(sample.name, []).append(sample)

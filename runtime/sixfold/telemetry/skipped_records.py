@@ -61,7 +61,7 @@ class SkippedRecords:
         return sum(self.counts.values())
 
     def add(self, reason: SkipReason, topic: str, partition: int, offset: int, *, records: int = 1) -> None:
-        """Counts skipped `records`, of which the last one is at `offset`."""
+        """Counts skipped records. `records` is their number, and `offset` is the offset of the last one."""
         count = self.counts[reason] = self.counts.get(reason, 0) + records
         if count >= self._logged_at.get(reason, 1):
             self._logged_at[reason] = count * _GROWTH

@@ -124,11 +124,10 @@ class Tracing:
 
     @contextmanager
     def sending(self, records: Sequence[NewRecord], system: str) -> Iterator[list[NewRecord]]:
-        """Creates a span for each of `records` during their publishing.
+        """Opens a tracing span for each of `records` while the `with` block publishes them.
 
-        Yields the records with their traceparents.
-
-        The parent of a span is the traceparent of its record, or else the current span.
+        Yields copies of the records whose `traceparent` headers name the new spans. The parent of a new span is the
+        span in the record's original `traceparent` header, or else the current span.
         """
         spans: list[Span] = []
         sent: list[NewRecord] = []
@@ -190,7 +189,7 @@ class Tracing:
             yield traceparent_of(span.get_span_context())
 
     def batch(self, call: Handler, group: str, system: str, records: Sequence[Record]) -> Handler:
-        """Wraps `call` in a span for the batch, with links to the spans that created its records."""
+        """Wraps the handler `call` in a tracing span for a batch, with links to the spans that created `records`."""
 
         async def traced(events: Any, ctx: Any) -> Any:
             topic = records[0].topic

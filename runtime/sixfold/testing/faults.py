@@ -42,7 +42,7 @@ Met = tuple[str, str, str, int, int]
 
 @dataclass(frozen=True, kw_only=True)
 class Faults:
-    """The probability, from 0 to 1, of each fault that a test `Harness` injects. Other values raise UsageError."""
+    """The probability of each fault that a test `Harness` injects. A probability outside 0 to 1 raises UsageError."""
 
     seed: int = 0
     duplicate: float = 0.0
@@ -109,7 +109,10 @@ class Chaos:
         return bool(self._wanted) or (self._visiting is not None and not self._visiting.done())
 
     async def close(self) -> None:
-        """Cancels the planned rebalances. If an extra worker was started to cause one, waits until it has stopped."""
+        """Cancels the rebalances that the test has planned but not yet caused.
+
+        If an extra worker is running to cause a rebalance, waits until that worker has stopped.
+        """
         self._wanted.clear()
         if self._visiting is not None:
             await self._visiting
@@ -132,15 +135,19 @@ class Chaos:
             self._visiting = asyncio.create_task(self._visits(), name="second workers")
 
     def settles(self, group: str, records: Sequence[tuple[TopicPartition, int]]) -> None:
-        """Called before a worker of `group` commits `records`. Raises InjectedCrashError if it must crash."""
+        """Simulates a crash before a worker of the consumer group `group` commits `records`.
+
+        Raises InjectedCrashError if the test's faults select one of the records for a crash. Otherwise does nothing.
+        """
         for (topic, partition), offset in records:
             if self._happens("crash_before_commit", group, topic, partition, offset) is not None:
                 raise InjectedCrashError(f"{group} was killed before it committed {topic}:{partition}:{offset}")
 
     def _happens(self, kind: str, group: str, topic: str, partition: int, offset: int) -> random.Random | None:
-        """Decides whether the fault `kind` hits this record. Returns a random generator for its details, or None.
+        """Decides whether to inject a fault of type `kind` for the record at `offset`.
 
-        A fault hits a record only once. Otherwise the record could never be completed.
+        If so, returns a random generator for choosing the fault's details; otherwise None. Each fault is injected only
+        once per record, or the record could never be completed.
         """
         met = (kind, group, topic, partition, offset)
         drawn = None if met in self.met else self._faults.draw(*met)

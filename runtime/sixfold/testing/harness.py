@@ -89,7 +89,7 @@ class NotIdleError(errors.SixfoldError, AssertionError):
 
 
 class ManualClock:
-    """A clock that moves only by `advance`. It starts on 12 November 2014."""
+    """A clock for tests that moves only when its method `advance` is called. It starts on 12 November 2014."""
 
     def __init__(self, now_s: float = 1415811600.0) -> None:
         self._started_s = now_s
@@ -272,8 +272,8 @@ class Harness:
     async def until_idle(self, within_s: float = 30.0) -> None:
         """Returns once all records are handled, including those emitted meanwhile.
 
-        Raises DeclarationError if a function's code contradicts its declaration, the exception that crashed a worker,
-        and NotIdleError after `within_s` seconds of real time.
+        Raises DeclarationError if a function's code contradicts its declaration. If a worker crashed, raises the
+        worker's exception. Raises NotIdleError after `within_s` seconds of real time.
         """
         deadline = asyncio.get_running_loop().time() + within_s
         while True:
@@ -295,9 +295,10 @@ class Harness:
                 raise NotIdleError(f"not idle within {within_s:g} s: {await self._describe()}") from None
 
     async def emitted(self, cls: type[E]) -> list[E]:
-        """All events of type `cls` in its topic, by partition and offset, whether published or emitted.
+        """Returns all events of type `cls` in its topic, ordered by partition and offset.
 
-        Encrypted fields are decrypted, except those whose key is in `keys.refused`.
+        This includes events that the test published and events that functions emitted. Encrypted fields are decrypted,
+        unless the test has put their key into `harness.keys.refused`.
         """
         name = cls.__event__.type.encode()
         found = [
@@ -355,9 +356,9 @@ class Harness:
         self._changed.set()
 
     def _advanced(self) -> bool:
-        """Returns whether a worker waits for a due time, such as a retry.
+        """Returns whether a worker waits for a future time, for example for a retry.
 
-        If so, and no worker is busy, moves a `ManualClock` forward to the earliest such time.
+        If so, and no worker is busy, moves the test's clock to the earliest such time, if it is a `ManualClock`.
         """
         activities = [run.worker.activity() for run in self._runs if run.worker is not None]
         due = [due_s for activity in activities for due_s in activity.due_s]

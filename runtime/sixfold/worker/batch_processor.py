@@ -65,10 +65,11 @@ class BatchProcessor(Processor):
             self._fail_batch(lane, taken, attempt, error, now)
 
     def _next_chunk(self, lane: queues.RecordQueue, *, alone: bool) -> tuple[int, int]:
-        """Returns the number of records in the next batch, and the batch's attempt number.
+        """Returns the number of records in the next batch from the queue `lane`, and the batch's attempt number.
 
-        Records that failed together before a restart are retried together. `alone` means that one of these records may
-        have crashed the process. With `alone` and the function's batch option `bisect`, each batch has one record.
+        Records that failed together before a restart are retried together. `alone` is true if one of these records may
+        have crashed the process. In that case, if the function has the batch option `bisect`, each batch has one
+        record.
         """
         assert self._function.batch is not None
         count, attempt = lane.chunks.popleft() if lane.chunks else (self._function.batch.size, 1)
@@ -138,10 +139,10 @@ class BatchProcessor(Processor):
         attempt: int,
         now_s: float,
     ) -> tuple[list[queues.Item], list[Event | Exception | SkipReason]]:
-        """Returns the records of a batch that can be handled now, and their decoded events.
+        """Returns those records of the batch `items` that can be handled now, and their decoded events.
 
-        Records that cannot be decoded yet go back to the queue `lane`, with the later records that must not overtake
-        them. The queue waits only if nothing else is left to handle.
+        Records that cannot be decoded yet go back to the queue `lane`, together with the later records that must stay
+        behind them. The queue pauses before the next attempt only if nothing else is left to handle.
         """
         if not any(isinstance(event, errors.TemporaryError) for event in found):
             return items, found
@@ -171,9 +172,10 @@ class BatchProcessor(Processor):
     async def _decoded(
         self, items: Sequence[queues.Item], found: Sequence[Event | Exception | SkipReason], attempt: int, now_s: float
     ) -> tuple[Sequence[queues.Item], Sequence[Event]]:
-        """Returns the records to pass to the handler, and their events.
+        """Returns the records in `items` that must be passed to the handler, and their events.
 
-        Skipped records complete at once. Records that cannot be decoded or are too old count as failed.
+        `found` has the result of decoding each record. Skipped records are marked as done at once. Records that cannot
+        be decoded or are too old count as failed.
         """
         ageing = self._function.retry.age_max_s is not None
         if (
@@ -217,7 +219,7 @@ class BatchProcessor(Processor):
         attempt: int,
         now_s: float,
     ) -> BaseException | None:
-        """Calls the handler. Returns the exception that it raised."""
+        """Calls the handler with a batch of events. Returns the exception that the handler raised, or None."""
         partitions: list[Partition] = list(dict.fromkeys(partition for _, partition in items))
         for partition in partitions:
             partition.running += 1
@@ -262,7 +264,7 @@ class BatchProcessor(Processor):
     ) -> None:
         """Completes the records of a batch after the handler has returned.
 
-        Records that the handler passed to `fail`, or whose results are too large, are retried or dead-lettered.
+        A record is retried or dead-lettered if the handler marked it with `ctx.fail`, or if its results are too large.
         """
         if not ctx.used and items[0][1].seen is None:
             self._done_all(items)

@@ -95,7 +95,10 @@ class Committer:
     _timer: asyncio.TimerHandle | None = None
 
     def add(self, partition: Partition, size_bytes: int, *, records: int = 1) -> None:
-        """Adds a handled record of `partition` to the next commit. `size_bytes` is the size of its outputs and rows."""
+        """Adds handled records of `partition` to the next commit.
+
+        `size_bytes` is the size of the events and table rows that the handler has written for them.
+        """
         if partition.state not in self._dirty:
             self._dirty[partition.state] = None
         if size_bytes:
@@ -111,7 +114,7 @@ class Committer:
             self._go.set()
 
     def count(self, records: int) -> None:
-        """Adds `records` to the number of finished records that wait for a commit. Call `add` for their partitions."""
+        """Increases the count of records that wait for a commit. The caller must also call `add` for each partition."""
         self.unsettled += records
         if self.unsettled >= self.limits.linger_records:
             self._go.set()
@@ -218,9 +221,10 @@ class Committer:
         return self._sending[:count]
 
     async def _settle(self, call: Sequence[CommitBatch]) -> None:
-        """Commits the batches of results in `call`, and retries while the bus is unavailable.
+        """Commits batches of handler results together, and retries while the bus is unavailable.
 
-        If the bus rejects a dead letter, the results of its partition are set aside and tried again later.
+        `call` is the list of batches. If the bus rejects a dead letter, the results of its partition are set aside and
+        tried again later.
         """
         waits, fenced = 0, 0
         log = structlog.get_logger().bind(function=self.function)
@@ -287,14 +291,14 @@ class Committer:
                 return
 
     def _queued(self, share: CommitBatch) -> bool:
-        """If earlier results of the same partition were rejected, queues `share` behind them and returns True."""
+        """Queues the batch `share` if the bus rejected earlier batches of its partition. Returns True if so."""
         before = self._refused.get(share.owner)
         if before is not None:
             before.append(share)
         return before is not None
 
     def _set_apart(self, shares: Sequence[CommitBatch]) -> bool:
-        """Moves dead letters and retry records from each batch's `outputs` to its `failures`.
+        """Moves the dead letters and retry records of each batch in `shares` from its field `outputs` to `failures`.
 
         Records in `failures` are stored one by one. Returns whether any record was moved.
         """
@@ -308,10 +312,7 @@ class Committer:
         return found
 
     def _refuse(self, owner: PartitionState, shares: Sequence[CommitBatch], error: Exception) -> None:
-        """Postpones the commit of the batches `shares`, because the bus rejected a dead letter in them.
-
-        Schedules another attempt.
-        """
+        """Schedules a later commit of the batches in `shares`, because the bus rejected a dead letter in them."""
         owner.refusals += 1
         self._refused[owner] = list(shares)
         asyncio.get_running_loop().call_later(self._wait_s(owner.refusals), self._try_again, owner)
@@ -329,7 +330,10 @@ class Committer:
         self._go.set()
 
     def _taken(self, share: CommitBatch) -> None:
-        """Runs the callbacks of the committed results `share`, and resets their partition's count of rejections."""
+        """Runs the callbacks of the batch `share` after it was committed.
+
+        Also resets the count of how often the bus has rejected records of the batch's partition.
+        """
         if share.owner.refusals:
             share.owner.refusals = 0
             structlog.get_logger().info(
@@ -343,12 +347,12 @@ class Committer:
 
 
 def _offsets(shares: Collection[CommitBatch]) -> dict[TopicPartition, int]:
-    """Merges the offsets to commit from all `shares`. If a partition has several, the last one is used."""
+    """Merges the offsets of the commit batches `shares`. If a partition has several offsets, the last one is used."""
     return {tp: offset for share in shares for tp, offset in share.offsets.items()}
 
 
 def _state(shares: Collection[CommitBatch]) -> State:
-    """Merges the table writes of `shares` into the rows to store. The last write to a row wins."""
+    """Merges the table writes of all batches in `shares` into the rows to store. The last write to a row wins."""
     state: dict[tuple[str, int], Rows] = {}
     for share in shares:
         for place, rows in share.state.items():

@@ -75,9 +75,9 @@ class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
 def to_dead_letter(
     function: AnyFunction, record: Record, attempts: int, error: BaseException, redrives: int = 0
 ) -> NewRecord:
-    """Converts `record` to a dead letter of `function`, after `attempts` attempts.
+    """Converts `record` to a dead letter, after `function` has failed to handle it `attempts` times.
 
-    `error` is that of the last attempt, `redrives` the number of earlier redrives.
+    `error` is the last attempt's error. `redrives` is how often the record was sent back from the dead-letter topic.
     """
     stack = "".join(traceback.format_exception(error))
     details = {
@@ -164,10 +164,10 @@ LIMIT_WAIT_S = 0.1
 
 
 async def make_room(bus: Bus, function: AnyFunction, names: Collection[str]) -> Mapping[str, TopicSpec]:
-    """Raises the size limits of the function's dead-letter and retry topics to those of its sources.
+    """Increases the record size limits of the function's dead-letter and retry topics to those of its input topics.
 
-    Only topics in `names` are changed. Missing topics are created; a limit that this user may not change stays. Returns
-    the settings of all topics afterwards.
+    Only topics in `names` are changed. Missing topics are created. A limit stays as it is if this user may not change
+    it. Returns the new settings of all topics.
     """
     known = await bus.topics()
     for spec in (topics.dead_letter_topic(function, known), topics.retry_topic(function, known)):
@@ -185,7 +185,8 @@ async def make_room(bus: Bus, function: AnyFunction, names: Collection[str]) -> 
 class FailureTopics:
     """Stores dead letters and retry records that the bus rejected in a normal commit.
 
-    It creates their topics or raises the size limits. If that does not help, it makes the records smaller.
+    It first creates their topics or increases the topics' size limits. If that does not help, it makes the records
+    smaller.
     """
 
     def __init__(self, bus: Bus, function: AnyFunction, clock: clocks.Clock, counters: Counters) -> None:
@@ -196,10 +197,10 @@ class FailureTopics:
         self._counters = counters
 
     async def store(self, records: deque[NewRecord]) -> None:
-        """Stores `records` in order, and removes each that is stored.
+        """Publishes `records` in order to their retry or dead-letter topics. Removes each stored one from the deque.
 
         A record that is too large is stored without its value; a retry that is too large becomes a dead letter. Raises
-        the errors of `Bus.publish` if even this is rejected.
+        the errors of `Bus.publish` if the bus also rejects the smaller record.
         """
         names = {self._function.dead_letter_topic, *(record.topic for record in records)}
         known = await make_room(self._bus, self._function, names)
@@ -234,13 +235,13 @@ class FailureTopics:
             )
 
     def _parked(self, record: NewRecord, why: str) -> NewRecord:
-        """Converts a record for the retry topic to a dead letter."""
+        """Converts a record that is too large for the retry topic to a dead letter. `why` is the error message."""
         came = Record(record.topic, 0, 0, 0, record.key, record.value, record.headers)
         original, attempt, redrives = retry.read(came)
         return to_dead_letter(self._function, original, attempt - 1, RecordTooLargeError(why), redrives)
 
     async def _publish(self, record: NewRecord, limits: dict[str, int]) -> str:
-        """Stores `record`. Returns why it is too large, or an empty text if it was stored."""
+        """Publishes `record` and returns an empty string. If the record is too large, returns an error message."""
         size, topic = validation.size_bytes(record.key, record.value, record.headers), record.topic
         if size > limits.get(topic, size):
             return f"has {size:,} bytes, and topic {topic} allows {limits[topic]:,}"
@@ -256,9 +257,10 @@ class FailureTopics:
 
 
 def _smaller(letter: NewRecord, why: str) -> NewRecord:
-    """Returns a smaller copy of a dead letter that is too large to store. `why` goes into a header.
+    """Returns a smaller copy of a dead letter that is too large to store. The reason `why` is added as a header.
 
-    The copy has no value. If `letter` already has none, the copy has no key and no original headers.
+    The copy omits the record's value. If `letter` already has no value, the copy omits the key and the original
+    headers.
     """
     headers = list(letter.headers)
     if not any(name == MISSING for name, _ in headers):
@@ -277,7 +279,7 @@ CHUNK_S = 0.1
 
 
 class TooManyGapsError(errors.SixfoldError):
-    """The list of handled dead letters has too many gaps to be stored. Handle the oldest dead letters first."""
+    """Too many dead letters were handled out of order, so the progress cannot be stored. Handle the oldest first."""
 
 
 @dataclass(frozen=True)
@@ -316,7 +318,7 @@ async def unknown_functions(bus: Bus, known: Collection[AnyFunction]) -> dict[st
 
 
 def placeholder(name: str, topics: tuple[str, ...], dead_letter_topic: str | None) -> AnyFunction:
-    """Returns a function that does nothing, in the place of one whose code is not loaded."""
+    """Returns a Sixfold function that does nothing. It stands in for the function `name`, whose code is not loaded."""
     return Function(name=name, handler=lambda event, ctx: None, on=(), raw_topics=topics, on_failure=dead_letter_topic)
 
 
@@ -358,7 +360,10 @@ class DeadLetters:
         await self._stack.aclose()
 
     async def letters(self, *, handled: bool = False) -> AsyncIterator[ListedDeadLetter]:
-        """Iterates over unhandled dead letters, oldest first; with `handled`, over all in the topic."""
+        """Yields the dead letters that were not yet redriven or discarded, oldest first.
+
+        If `handled` is true, yields all dead letters in the topic.
+        """
         if self._consumer is None:
             return
         start = (await self._bus.offsets(self._tp)).start if handled else self._base
@@ -380,10 +385,11 @@ class DeadLetters:
         redrives_max: int = REDRIVES_MAX,
         progress: Callable[[int], None] = lambda count: None,
     ) -> RedriveResult:
-        """Sends dead letters back to the function: those in `numbers`, or all. Sends at most `rate_per_s`.
+        """Sends dead letters back to the function: those in `numbers`, or all if it is None.
 
-        Each starts with its first attempt, and its age starts at the redrive. `progress` is called with the number
-        sent. Raises TooManyGapsError and errors of the bus; dead letters sent before the error are marked as handled.
+        Sends at most `rate_per_s` per second. The attempt count and the age of each record start again. `progress` is
+        called with the count sent so far. Raises TooManyGapsError and errors of the bus; dead letters sent before the
+        error are marked as handled.
         """
         done = RedriveResult()
         chunk: list[ListedDeadLetter] = []
@@ -414,9 +420,9 @@ class DeadLetters:
         return done
 
     async def drop(self, numbers: Collection[int] | None) -> list[int]:
-        """Marks dead letters as handled without sending them: those in `numbers`, or all.
+        """Marks the dead letters in `numbers` as handled, without sending them back to the function. None selects all.
 
-        The topic keeps their data.
+        Their records stay in the dead-letter topic.
         """
         dropped = [each.number async for each in self._chosen(numbers)]
         if dropped:

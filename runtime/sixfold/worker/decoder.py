@@ -66,7 +66,7 @@ class EventDecoder:
         self._topics = by_topic
 
     def event(self, record: Record) -> Event | Tombstone | SkipReason:
-        """The event, or the reason why the record is skipped. Raises DecodeError."""
+        """Decodes `record` and returns its event, or the reason why the worker skips the record. Raises DecodeError."""
         value = record.value
         if value is None:
             return self._tombstone(record)

@@ -1,6 +1,7 @@
-"""Runs a function's handler in a fixed number of tasks. Each task takes the next queue and processes its records.
+"""Runs a function's handler in a fixed number of tasks, each of which processes one queue of records at a time.
 
-This module does not know the consumer group. `worker.py` adds records and reports which partitions are released.
+This module knows nothing about the consumer group. `worker.py` gives it the records, and tells it which partitions the
+worker gives up.
 """
 
 from __future__ import annotations
@@ -83,9 +84,9 @@ class Dispatcher:
         )
 
     def start(self, stopping: asyncio.Event) -> list[asyncio.Task[Any]]:
-        """Starts the tasks that call handlers, and the one that enforces time limits. Returns them.
+        """Starts and returns the tasks that call handlers, and one task that enforces time limits.
 
-        They begin no new record once `stopping` is set. If a task ends earlier, it has failed.
+        The tasks begin no new record once `stopping` is set. A task that ends before `stopping` is set has failed.
         """
         self._attempts.stopped = stopping.is_set
         for number, runner in enumerate(self._runners):
@@ -94,14 +95,17 @@ class Dispatcher:
         return [watch, *(runner.task for runner in self._runners if runner.task)]
 
     def close(self) -> list[asyncio.Task[None]]:
-        """Stops calling the handler. Returns the tasks that wait for delayed queues; the caller must cancel them."""
+        """Stops calling the handler. Returns the tasks that the caller must cancel.
+
+        Each of these tasks waits until the delay of a record queue ends.
+        """
         self._caller.close()
         return self._waits.tasks()
 
     async def gone(self) -> None:
-        """Waits for the end of handler processes.
+        """Waits until the child processes that run the handler have ended.
 
-        Call it after `close` and after the end of all tasks. Threads may remain.
+        Call it after the method `close`, when all tasks have ended. It does not wait for threads.
         """
         await self._caller.gone()
 
@@ -122,7 +126,7 @@ class Dispatcher:
 
     @property
     def retrying(self) -> int:
-        """Number of queues whose first records wait for their next attempt."""
+        """Number of record queues that are waiting to retry the failed records at their front."""
         return sum(1 for lane in self._waits.lanes() if lane.state is queues.State.WAITING)
 
     @property
@@ -160,9 +164,9 @@ class Dispatcher:
         self._waits.skip_refused()
 
     def _strand(self, lane: queues.RecordQueue) -> None:
-        """Lets a rebalance give up partitions without finishing their records in `lane`, which wait for a retry.
+        """Lets a rebalance take partitions from this worker, although some of their records still wait for a retry.
 
-        The next owner of each partition handles these records.
+        `lane` is the queue of the waiting records. The next owner of each partition handles these records.
         """
         for _, partition in lane.items:
             if not partition.accepting:
@@ -183,7 +187,7 @@ class Dispatcher:
         return len(late)
 
     async def until_quiet(self, partitions: Collection[Partition], within_s: float) -> bool:
-        """Waits until the records of `partitions` that are being processed have finished.
+        """Waits until no record of `partitions` is being processed any more.
 
         Returns False if that takes longer than `within_s` seconds.
         """
@@ -277,9 +281,10 @@ class Dispatcher:
                 await asyncio.sleep(0)
 
     async def _handle_alone(self, runner: executor.WorkerSlot, lane: queues.RecordQueue) -> None:
-        """Handles the first record of `lane`, which may have crashed the previous process, while no other one runs.
+        """Handles the first record of the queue `lane` while no other record is being handled.
 
-        The record's attempt count is committed first. If the process dies again, this record must be the cause.
+        This record may have crashed the previous process. Its attempt count is committed first. If the process dies
+        again, this record must be the cause.
         """
         async with self._alone:
             while any(each.partitions for each in self._runners if each is not runner):

@@ -54,7 +54,10 @@ class Handler:
 
     @classmethod
     def of(cls, function: AnyFunction) -> Handler:
-        """Returns where a child process can import `function`, which must be defined at the top level of a module."""
+        """Returns the module, file and search path with which a child process can import `function`.
+
+        The function must be defined at the top level of a module.
+        """
         module = function.module
         return cls(function.name, module, getattr(sys.modules.get(module), "__file__", None), list(sys.path))
 
@@ -145,7 +148,7 @@ def find(handler: Handler) -> AnyFunction:
 
 
 def answer(function: AnyFunction, call: Call) -> Answer:
-    """Calls the handler in the child process."""
+    """Calls the handler of `function`, and returns its outputs or its error. Runs in a worker's child process."""
     process = Process(name=call.name, data_dir=call.data_dir, registry=TypeRegistry(), parent_bus_url=call.bus_url)
     rows = _NoRows()
     batch: Any = None
@@ -167,7 +170,7 @@ def answer(function: AnyFunction, call: Call) -> Answer:
 
 
 def sendable(error: BaseException) -> BaseException:
-    """`error`, or a RemoteError if it cannot be pickled. The stack is attached as a note."""
+    """Returns `error` with its traceback as a note, for the parent process; a RemoteError if it cannot be pickled."""
     stack = "".join(traceback.format_exception(error))
     try:
         pickle.loads(pickle.dumps(error))  # noqa: S301 (what this process pickled itself)
@@ -242,9 +245,10 @@ class ChildGoneError(errors.TemporaryError):
 
 
 class ChildProcess(asyncio.SubprocessProtocol):
-    """A child process that answers one message at a time, on the socket whose number is its last argument.
+    """A child process that answers one message at a time on a socket.
 
-    It has its own session: Ctrl-C in the terminal reaches only the parent, and its own children are killed with it.
+    The socket's file descriptor is the child's last command-line argument. The child has its own session: Ctrl-C in the
+    terminal reaches only the parent, and killing the child also kills the processes that it started.
     """
 
     pid: int
@@ -420,7 +424,7 @@ class HandlerProcess:
 
 
 class WorkerSlot:
-    """One of a function's concurrent tasks that call its handler, with the state of the running call."""
+    """One of the concurrent tasks that call a function's handler, with the state of the task's current call."""
 
     __slots__ = ("interrupt", "number", "partitions", "started_s", "task", "thread")
 
@@ -447,9 +451,10 @@ class WorkerSlot:
 
     @property
     def cancelled(self) -> bool:
-        """Whether this task, which calls the handler, was cancelled and must stop.
+        """Whether the task that calls the handler was cancelled and must stop.
 
-        A cancellation by `end` does not count, because it stops only the running call.
+        A cancellation by the method `end` does not count: that method stops only the current handler call, not the
+        task.
         """
         ended = 1 if self.interrupt is not None else 0
         return self.task is not None and self.task.cancelling() > ended
@@ -491,16 +496,22 @@ class HandlerExecutor:
         self._pool: futures.ThreadPoolExecutor | None = None
 
     def bound(self, runner: WorkerSlot) -> Callable[[Any, Any], Awaitable[Any]]:
-        """Returns an async callable `(events, context)` that runs the sync handler for the task `runner`."""
+        """Wraps the synchronous handler in an async function that takes the events and the context.
+
+        `runner` is the worker task that makes these calls.
+        """
         return lambda events, context: self.plain(runner, events, context)
 
     async def prepare(self, runner: WorkerSlot) -> None:
-        """Starts the child process of a CPU-bound handler. This does not count toward the time limit."""
+        """Starts a child process for `runner` if the handler is CPU-bound.
+
+        The time for this start does not count toward the handler's time limit.
+        """
         if self._function.cpu_bound:
             await self._children.setdefault(runner, HandlerProcess(self._function)).start()
 
     async def plain(self, runner: WorkerSlot, event: Any, context: Any) -> Any:
-        """Calls a sync handler: in a thread, or in the slot's child process if it is CPU-bound."""
+        """Calls a handler that is not async, in a thread. A CPU-bound handler runs in the child process of `runner`."""
         if self._function.cpu_bound:
             return await self._children.setdefault(runner, HandlerProcess(self._function)).call(event, context)
         if self._pool is None:
@@ -513,8 +524,8 @@ class HandlerExecutor:
     async def outlast(self, runner: WorkerSlot, context: Context) -> None:
         """Handles the timeout of a sync handler, whose thread cannot be cancelled.
 
-        If possible, it has the whole process replaced by a new one. Otherwise it waits until the thread ends, which
-        delays the record's next attempt.
+        If possible, it requests a restart of the whole process. Otherwise it waits until the thread ends, which delays
+        the record's next attempt.
         """
         call, runner.thread = runner.thread, None
         if call is None or call.done():

@@ -50,7 +50,7 @@ class FetchLock:
 class TransactionLog:
     """Logs a warning when records cannot be read because a transaction in their partition is still open.
 
-    The first warning comes after `TRANSACTION_S`, and the next ones each time the wait has doubled.
+    The first warning comes after `TRANSACTION_S` seconds. Another one follows whenever the waiting time has doubled.
     """
 
     def __init__(self, function: str) -> None:
@@ -59,9 +59,9 @@ class TransactionLog:
         """By read position: when the wait began, and after how many seconds it is logged next."""
 
     def look(self, waiting: Mapping[tuple[TopicPartition, int], int], now_s: float) -> None:
-        """Logs a warning for each partition whose records have waited too long for an open transaction.
+        """Logs a warning for each partition whose records have waited too long for an open transaction to end.
 
-        `waiting` has the current number of waiting records by partition and read position.
+        `waiting` maps (partition, offset of the reader) to the number of records that now wait there.
         """
         self._due = {place: self._due.get(place, (now_s, TRANSACTION_S)) for place in waiting}
         for place, (since_s, after_s) in self._due.items():
@@ -82,7 +82,7 @@ class TransactionLog:
 class Fetcher:
     """Fetches records for one worker, and pauses partitions that have too many unfinished records.
 
-    `run` does the fetching and must run as a task.
+    The caller must start the method `run` as a task.
     """
 
     def __init__(
@@ -118,9 +118,9 @@ class Fetcher:
         """When the log last named the record that blocks a partition."""
 
     async def run(self, turn: FetchLock) -> None:
-        """Fetches until cancelled.
+        """Fetches records from the bus until cancelled.
 
-        Retries while the bus is unavailable. Raises other errors of `Consumer.fetch`.
+        Retries while the bus is unavailable. Other errors of the consumer's method `fetch` are raised.
         """
         failures, more = 0, False
         log = structlog.get_logger().bind(function=self._function)
@@ -179,9 +179,9 @@ class Fetcher:
         return count >= limit
 
     def _look(self, held: frozenset[TopicPartition], now_s: float) -> bool:
-        """Updates the read positions of the partitions `held`. A position can advance even if no record was fetched.
+        """Updates the read position of each partition in `held`. A position can advance even if no record was fetched.
 
-        Returns whether records cannot be read yet because a transaction is still open.
+        Returns True if some records cannot be read yet because their transaction is still open.
         """
         for tp, partition in self.partitions.items():
             if tp in held and partition.accepting:
@@ -194,7 +194,7 @@ class Fetcher:
     def progressed(self) -> None:
         """Notes that handlers have finished records.
 
-        This wakes the fetch loop if it waits for the backlog to shrink.
+        If the fetch loop is waiting for the backlog to shrink, this call wakes the loop.
         """
         self._progress.set()
 
@@ -222,7 +222,10 @@ class Fetcher:
                 return
 
     def _pause(self) -> None:
-        """Pauses partitions with more than their share of the backlog. At the limit, pauses at least one."""
+        """Pauses fetching from partitions that use more than their share of the limit for unfinished records.
+
+        If the worker has reached that limit, pauses at least one partition.
+        """
         share = 1 / (len(self.partitions) + 1)
         held = self._consumer.assignment()
         for tp, partition in self.partitions.items():

@@ -45,7 +45,7 @@ class OutputValidator:
         self._partitions: dict[str, int] = {}
 
     def learn(self, topics: Mapping[str, TopicSpec]) -> None:
-        """Updates the limits and partition counts from `topics`, as reported by the bus."""
+        """Remembers each topic's maximum record size and number of partitions, as the bus reports them."""
         self._limits = {name: spec.record_bytes_max for name, spec in topics.items()}
         self._partitions = {name: spec.partitions for name, spec in topics.items()}
 
@@ -54,11 +54,11 @@ class OutputValidator:
         return self._partitions.get(topic, 0)
 
     def measure(self, function: AnyFunction, outputs: Sequence[NewRecord], rows: State) -> int:
-        """Total bytes of the results of one record.
+        """Returns the total size in bytes of the outputs and table rows that a handler produced for one record.
 
         Raises OutputTooLargeError if an output or a scheduled event exceeds its topic's limit, or if the total is too
-        large for one commit. Raises RowTooLargeError for a timer that is too large. The rows of tables were checked
-        earlier.
+        large for one commit. Raises RowTooLargeError for a timer that is too large. The sizes of single table rows were
+        checked earlier.
         """
         total = 0
         for output in outputs:
@@ -137,7 +137,10 @@ class OffsetTracker:
 
     @property
     def span(self) -> int:
-        """Number of started records, from the first unfinished one on. After a crash they would be delivered again."""
+        """Number of records whose handling has started, counted from the oldest unfinished record on.
+
+        After a crash, these records would be delivered again.
+        """
         return len(self._begun)
 
     @property
@@ -147,7 +150,7 @@ class OffsetTracker:
 
     @property
     def gapped(self) -> bool:
-        """Whether a record is finished although an earlier record is not."""
+        """Whether some record has been handled completely while a record with a lower offset has not."""
         return bool(self._finished)
 
     def ranges(self) -> Iterator[tuple[int, int]]:
@@ -171,7 +174,7 @@ class OffsetTracker:
         self._begun.extend(offsets)
 
     def finish(self, offset: int) -> bool:
-        """Marks the record at `offset` as finished. Returns whether `position` has advanced."""
+        """Marks the record at `offset` as finished. Returns whether the offset to commit has advanced."""
         begun = self._begun
         if begun[0] != offset:
             self._finished.add(offset)
@@ -239,7 +242,7 @@ class PartitionState:
         share_bytes_max: int = DEFAULT.settle_bytes_max,
         on_timer: Callable[[], None] = lambda: None,
     ) -> None:
-        """Creates the state that a worker's partitions with the same `number` share.
+        """Creates the state that a worker shares among the partitions with the same `number` in its input topics.
 
         `share_bytes_max` limits the size of one batch of results to commit. One record's results are never split.
         `on_timer` is called when a timer was set.
@@ -262,7 +265,10 @@ class PartitionState:
 
     @property
     def owned(self) -> bool:
-        """Whether the worker still owns any of these partitions. If not, their results must not be committed."""
+        """Whether the worker still owns any partition that this state belongs to.
+
+        If it owns none, the results of their records must not be committed.
+        """
         return any(partition.owned for partition in self.partitions)
 
     def made(
@@ -298,7 +304,7 @@ class PartitionState:
         )
 
     def take_shares(self) -> list[CommitBatch]:
-        """Removes and returns everything that waits to be committed, in the order of commits."""
+        """Removes and returns all results that wait to be committed, as batches in the order of their commits."""
         if self.dirty:
             last = self._close()
             for each in self.partitions:
@@ -309,9 +315,9 @@ class PartitionState:
         return shares
 
     def _close(self) -> CommitBatch:
-        """Ends the current batch of results, adds the offsets that can be committed with it, and returns it.
+        """Ends the current batch of handler results and returns it, with the offsets that are ready to be committed.
 
-        A batch with table rows always gets an offset, because the bus stores rows only together with one.
+        A batch with table rows always gets an offset, because the bus stores rows only together with an offset.
         """
         share = self._share
         share.state = self.tables.take()
@@ -371,8 +377,8 @@ class Partition:
     ) -> None:
         """Creates the worker's state for the topic partition `tp`.
 
-        The worker's partitions with the same number share one `state`. Reading starts at the offset `base`; `note` is
-        the metadata that was committed with this offset.
+        Partitions of different topics that have the same partition number share one `state`. Reading starts at the
+        offset `base`; `note` is the metadata that was committed with this offset.
         """
         self.tp = tp
         self.alone = (self,)
@@ -426,7 +432,7 @@ class Partition:
         return records
 
     def read_to(self, offset: int) -> None:
-        """Reports that all records below `offset` were fetched."""
+        """Notes that the worker has fetched all records of this partition below `offset`."""
         if offset <= self.base or (self._done and self._done[-1][1] > offset):
             return  # nothing is new, or a commit without the metadata would forget records that finished out of order
         if self.watermark.read_to(offset):
@@ -474,9 +480,9 @@ class Partition:
         self.is_note_outdated = True
 
     def suspect(self, attempts: Mapping[int, int]) -> None:
-        """Marks the records that the previous process was handling when it died, and counts that attempt as failed.
+        """Marks the records that the previous process was handling when it died, and counts these attempts as failed.
 
-        `attempts` has the number of that attempt by offset.
+        `attempts` maps the offset of each such record to the number of the attempt that was running.
         """
         left = {offset: attempt for offset, attempt in attempts.items() if offset >= self.base}
         self.suspects.update(left)
@@ -485,7 +491,11 @@ class Partition:
             self.is_note_outdated = True
 
     def note(self) -> str:
-        """Returns the text to commit with the offset: which later records are finished, and how often others failed."""
+        """Returns the metadata text that is committed with the partition's offset.
+
+        The text lists the records after that offset that are already finished, and the failed attempts of other
+        records.
+        """
         texts = (
             offset_metadata.encode(self.position, self.watermark.ranges()),
             offset_metadata.encode_attempts(self.position, self.attempts),
@@ -505,28 +515,28 @@ class Partition:
 
     @property
     def gap(self) -> bool:
-        """Whether an unfinished record precedes a handled one.
+        """Whether a record is still unfinished although a later record has been handled.
 
-        If the partition was released now, its next owner would repeat the handled record.
+        If the worker gave up the partition now, the next worker would handle that later record again.
         """
         lowest = self.watermark.lowest
         return lowest is not None and lowest <= self.highest
 
     def fills_gap(self, record: Record, attempt: int) -> bool:
-        """Whether this worker should still handle `record` while it gives up the record's partition.
+        """Whether this worker should still handle `record` while it hands the partition over to another worker.
 
-        True if the handling of a later record has begun. Otherwise the partition's next owner would repeat that later
-        record. For a retry (`attempt` above 1) the result is False, and it stays False for this partition.
+        True if the handling of a later record has begun: if `record` were left out, the next worker would repeat that
+        later record. For a retry (`attempt` above 1) the result is False, and it stays False for this partition.
         """
         if attempt > 1:
             self.abandon_gap()
         return record.offset <= self.highest
 
     def abandon_gap(self) -> None:
-        """Allows the partition to be released although an unfinished record comes before a handled one.
+        """Lets the worker give up this partition, even if an unfinished record comes before a finished one.
 
-        Used when such a record waits for a retry, or when the worker fails. The partition's next owner handles the
-        unfinished records.
+        Used when the unfinished record waits for a retry, or when the worker fails. The partition's next owner handles
+        the unfinished records.
         """
         self.highest = -1
 

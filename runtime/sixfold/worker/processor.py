@@ -1,6 +1,6 @@
-"""Decodes records, calls the handler, and carries out the decision after each attempt.
+"""Decodes records and calls the handler. After a failed attempt, retries the record or stores a dead letter.
 
-`retry.py` makes the decision. `dispatcher.py` keeps records that wait for a retry.
+`retry.py` decides what happens after each attempt. `dispatcher.py` keeps records that wait for a retry.
 """
 
 from __future__ import annotations
@@ -114,10 +114,10 @@ class Processor(abc.ABC):
 
     @abc.abstractmethod
     async def slice(self, runner: WorkerSlot, lane: queues.RecordQueue, *, alone: bool = False) -> None:
-        """Handles records of the queue `lane` until it is empty, a record must wait, or another queue may run.
+        """Handles records of the queue `lane` until it is empty, a record must wait, or it is another queue's turn.
 
-        A record that a previous process was handling when it died is handled only if `alone` is set. The caller then
-        makes sure that no other handler of the function runs.
+        If an earlier process died while handling a record, that record is handled only when `alone` is True. A caller
+        that sets `alone` must make sure that no other handler of the function runs.
         """
 
     def _held_until(self, now_s: float) -> float | None:
@@ -127,7 +127,7 @@ class Processor(abc.ABC):
         return max(self._circuit.until_s, now_s + HALF_OPEN_WAIT_S)
 
     def _fresh(self, record: Record) -> None:
-        """Raises ExpiredError if the record is too old."""
+        """Raises ExpiredError if the record is older than the function's retry setting `age_max_s` allows."""
         if self._is_expired(record):
             age_s, age_max_s = self._age_s(record), self._function.retry.age_max_s
             raise ExpiredError(f"the record is {age_s:.1f} s old, more than age_max_s={age_max_s:g}")
@@ -143,7 +143,7 @@ class Processor(abc.ABC):
         return (clocks.now_ms(self._process.clock) - since_ms) / 1000
 
     def _uncalled(self) -> None:
-        """Tells the circuit breaker that the handler was not called, although the breaker had allowed it."""
+        """Tells the circuit breaker that a handler call which the breaker had allowed did not take place."""
         if self._circuit is not None:
             self._circuit.unused()
 
@@ -190,7 +190,7 @@ class Processor(abc.ABC):
     async def _interrupted(
         self, runner: WorkerSlot, error: BaseException | None, first: Context | None
     ) -> BaseException | None:
-        """Returns the reason, as an error, why the worker cancelled a handler call.
+        """Returns an error that says why the worker cancelled a handler call.
 
         Returns None if the handler finished normally despite the cancellation.
         """
@@ -203,9 +203,9 @@ class Processor(abc.ABC):
         self._counters.skips.add(reason, record.topic, record.partition, record.offset)
 
     def _handled(self, partition: Partition, digest: int | None) -> None:
-        """Remembers that an event was handled, for delivery "effectively-once".
+        """Stores the `digest` of a handled event, so that the delivery mode "effectively-once" skips duplicates.
 
-        Call it after adding the event's results.
+        Call this method after adding the event's results to the next commit.
         """
         if digest is not None and partition.seen is not None:
             partition.seen.add(digest, clocks.now_ms(self._process.clock))
@@ -493,7 +493,7 @@ class RecordProcessor(Processor):
                 return
 
     def _traced(self, spans: tracing.Tracing, call: tracing.Handler) -> tracing.Handler:
-        """Wraps `call` in a tracing span per record. Emitted events continue this span's trace."""
+        """Returns a handler that runs `call` in a new tracing span for each record. Emitted events join that trace."""
         group, system = self._function.name, tracing.system_of(self._process.bus_url)
 
         async def traced(event: Any, ctx: context.Context) -> Any:

@@ -82,10 +82,11 @@ class QueueSet:
         *,
         tables: bool = False,
     ) -> None:
-        """Creates empty queues. Set `tables` if the function has tables.
+        """Creates the empty record queues of a function.
 
-        Then partitions with the same number share a queue, because they share table rows. `gather` is called when a
-        queue starts to fill a batch. `full` is called when the batch is complete before its time window ends.
+        Set `tables` if the function has tables: partitions with the same number then share a queue, because they share
+        table rows. The callback `gather` is called when a queue starts to fill a batch, and the callback `full` when a
+        batch is complete before its time window ends.
         """
         self._ordering = ordering
         self._batch = batch
@@ -153,7 +154,10 @@ class QueueSet:
         return lane
 
     def take(self, lane: RecordQueue, count: int) -> list[Item]:
-        """Removes the next batch from `lane`: at most `count` records and `bytes_max`, at least one record."""
+        """Removes the next batch of records from the queue `lane`, and returns it.
+
+        The batch has at least one record and at most `count`. Its size is limited by the batch setting `bytes_max`.
+        """
         assert self._batch is not None
         taken: list[Item] = []
         size = 0
@@ -169,7 +173,10 @@ class QueueSet:
         return taken
 
     def resume(self, lane: RecordQueue) -> None:
-        """Releases the queue `lane` after a handler call or a delay. It becomes ready if it has records, else idle."""
+        """Puts the queue `lane` back into use after a handler call or a delay.
+
+        The queue is marked as ready if it has records, and otherwise as idle.
+        """
         if lane.state is State.GATHERING:
             self._ready(lane)
             return
@@ -181,7 +188,7 @@ class QueueSet:
             self._apart.pop(lane.key, None)
 
     def isolate(self, lane: RecordQueue, key: bytes | None) -> RecordQueue:
-        """Moves the records with `key` from `lane` to a new queue, so that other keys do not wait with them.
+        """Moves the records with `key` from the queue `lane` to a new queue, so that they do not delay other keys.
 
         Returns the new queue, which exists until it is empty. Returns `lane` itself if the ordering is not "key", if
         the handler takes batches, if `key` is None, or if `lane` already belongs to a single key.
@@ -196,9 +203,9 @@ class QueueSet:
         return own
 
     def delay(self, lane: RecordQueue, items: Sequence[Item]) -> RecordQueue:
-        """Puts `items` back into a queue, to wait for their next attempt. Returns that queue.
+        """Puts failed records (`items`) back into a queue, to wait for their next attempt. Returns that queue.
 
-        It is `lane` if records must stay in order. Otherwise it is a new queue with only these items.
+        If records must stay in order, the queue is `lane`, from which they came. Otherwise a new queue is created.
         """
         waiting = RecordQueue() if self._ordering == "none" else lane
         self.put_back(waiting, items)
@@ -206,7 +213,7 @@ class QueueSet:
         return waiting
 
     def put_back(self, lane: RecordQueue, items: Sequence[Item]) -> None:
-        """Puts `items`, which were taken from a queue, at the front of `lane`."""
+        """Puts `items`, which were taken from a queue, back at the front of the queue `lane`."""
         lane.items.extendleft(reversed(items))
         if self._batch is not None:
             lane.bytes += sum(size_of(record) for record, _ in items)
@@ -243,7 +250,10 @@ class QueueSet:
 
 
 class DelayedQueues:
-    """Holds queues of records that wait for a retry or for a batch to fill. Calls `release` when a wait is over."""
+    """Holds queues of records that wait for a retry or for a batch to fill.
+
+    When the wait of a queue is over, the queue is passed to the callback `release`.
+    """
 
     def __init__(self, clock: clocks.Clock, release: Callable[[RecordQueue], None]) -> None:
         self._clock = clock
@@ -258,7 +268,7 @@ class DelayedQueues:
         return tuple(due_s for due_s, _ in self._waits.values())
 
     def add(self, lane: RecordQueue, due_s: float) -> None:
-        """Delays the queue `lane` until the monotonic time `due_s`, then passes it to the callback `release`."""
+        """Delays the queue `lane` until the monotonic time `due_s`, then passes the queue to this object's callback."""
         self._waits[lane] = (due_s, asyncio.create_task(self._wait(lane, due_s), name="delayed queue"))
 
     async def _wait(self, lane: RecordQueue, due_s: float) -> None:
@@ -267,12 +277,12 @@ class DelayedQueues:
         self._release(lane)
 
     def cancel(self, lane: RecordQueue) -> None:
-        """Cancels the delay of the queue `lane`, without passing it to the callback `release`."""
+        """Cancels the timer of the delayed queue `lane`. The callback for the end of the delay is not called."""
         _, task = self._waits.pop(lane)
         task.cancel()
 
     def skip_refused(self) -> None:
-        """Ends the delay of each queue that is empty, or whose first record is from a partition being given up."""
+        """Ends the delay of each queue that is empty, or whose first record's partition is leaving this worker."""
         for lane, (_, task) in list(self._waits.items()):
             if not lane.items or not lane.items[0][1].accepting:
                 task.cancel()

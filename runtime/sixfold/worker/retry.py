@@ -46,7 +46,10 @@ def timer_of(function: AnyFunction, returned: RetriedRecord, *, due_ms: int, par
 
 
 def to_retry_record(function: AnyFunction, returned: RetriedRecord, partition: int | None = None) -> NewRecord:
-    """Builds the retry topic's record for a failed record. Without `partition`, its key selects the partition."""
+    """Builds the record that puts the failed record `returned` into the function's retry topic.
+
+    If `partition` is None, the record's key selects the partition.
+    """
     record = returned.record
     details = {
         "attempt": returned.attempt,
@@ -63,9 +66,9 @@ def to_retry_record(function: AnyFunction, returned: RetriedRecord, partition: i
 
 
 def name_of(record: Record) -> str:
-    """Name of the timer that publishes `record` to the retry topic.
+    """Returns the name for the timer that later publishes `record` to the retry topic.
 
-    It is unique per record, so a redelivered record replaces its own timer.
+    Each record has its own name. So if a record is delivered again, its new timer replaces its old one.
     """
     return f"retry/{record.topic}/{record.partition}/{record.offset}"
 
@@ -73,7 +76,7 @@ def name_of(record: Record) -> str:
 def read(record: Record) -> RetriedRecord:
     """Restores the original record from a record of the retry topic.
 
-    A record without the headers that `to_retry_record` adds is returned unchanged, with attempt number 1.
+    If `record` lacks the headers that describe a retry, it is returned unchanged, with attempt number 1.
     """
     found = {name: value for name, value in record.headers if name.startswith(PREFIX) and value is not None}
     headers = [(name, value) for name, value in record.headers if not name.startswith(PREFIX)]
@@ -97,7 +100,7 @@ def read(record: Record) -> RetriedRecord:
 
 
 class State(enum.Enum):
-    """The states of a circuit breaker; see `Circuit`."""
+    """The states of a circuit breaker. The class `Circuit` moves between them."""
 
     CLOSED = "closed"
     OPEN = "open"
@@ -131,7 +134,7 @@ class Circuit:
         """While OPEN: when the trial may begin."""
 
     def may_call(self, now_s: float) -> bool:
-        """Whether a call may begin now. In state HALF_OPEN, only one may: the trial."""
+        """Returns whether the circuit breaker lets a call begin now. While half-open, it allows only one trial call."""
         if self.state is State.OPEN and now_s >= self.until_s:
             self.state, self._trial = State.HALF_OPEN, False
         if self.state is State.HALF_OPEN and not self._trial:
@@ -140,9 +143,9 @@ class Circuit:
         return self.state is State.CLOSED
 
     def unused(self) -> None:
-        """Notes that a call that `may_call` allowed was not made, for example because a filter skipped the record.
+        """Tells the circuit breaker that an allowed call was not made, for example because a filter skipped the record.
 
-        If the breaker is half-open, it then allows another trial call.
+        A half-open breaker can now allow another trial call.
         """
         self._trial = False
 
@@ -229,7 +232,7 @@ class Commit:
 
 @dataclass(frozen=True)
 class RetryAt:
-    """Retry as attempt number `attempt`, no earlier than `at_s` on the monotonic clock."""
+    """The decision to retry a record as attempt number `attempt`, no earlier than `at_s` on the monotonic clock."""
 
     at_s: float
     attempt: int
@@ -244,14 +247,14 @@ class SplitBatch:
 
 @dataclass(frozen=True)
 class SendToDeadLetters:
-    """Send the record to the dead-letter topic because of `reason`."""
+    """The decision to send a record to the dead-letter topic, with the reason."""
 
     reason: str
 
 
 @dataclass(frozen=True)
 class StopFunction:
-    """Stop the function at this record because of `reason`."""
+    """The decision to stop the function at the current record. The field `reason` says why."""
 
     reason: str
 
@@ -276,7 +279,7 @@ class Rule(enum.Enum):
 
 
 class Row(NamedTuple):
-    """One row of `RULES`: how exceptions of a class are treated."""
+    """One row of the table of retry rules: an exception class, and how its exceptions are treated."""
 
     error: type[BaseException]
     rule: Rule

@@ -42,12 +42,12 @@ LEAVE_S = 10.0
 async def run_with_watchdog(
     worker: Worker, stopping: asyncio.Event, clock: clocks.Clock, limits: WorkerSettings
 ) -> None:
-    """Runs `worker.run(stopping)` and raises its errors.
+    """Runs `worker` until `stopping` is set, and raises the worker's errors.
 
-    Raises StuckError after cancelling a stuck worker.
+    If the worker is stuck, cancels it and raises StuckError.
 
-    A worker that does not end within `limits.stop_s` and ten seconds is abandoned. The bus rejects its commits as soon
-    as its partitions have a new owner.
+    A cancelled worker has `limits.stop_s` plus ten seconds to end; after that it is abandoned. The bus rejects its
+    commits as soon as its partitions have a new owner.
     """
     working = asyncio.create_task(worker.run(stopping), name=f"{worker.function.name} worker")
     watching = asyncio.create_task(_watch(worker, stopping, clock, limits), name=f"{worker.function.name} watchdog")
@@ -208,9 +208,10 @@ class LoopMonitor:
 
 
 class Reporter:
-    """Publishes `ProcessMetricsReported` when counters changed, at most every `interval_s`.
+    """Publishes the metrics of a process as `ProcessMetricsReported` events.
 
-    Without changes, it publishes every `HEARTBEAT_S`.
+    While counters change, it publishes at most once in `interval_s` seconds (an argument of the constructor). Without
+    changes, it publishes every `HEARTBEAT_S` seconds.
     """
 
     def __init__(
@@ -351,7 +352,10 @@ async def create_topics(bus: Bus, functions: Sequence[AnyFunction], declared: It
 
 
 class FunctionRunner:
-    """Keeps one function running: starts its worker, and a new one if that crashes, is stuck or needs other topics."""
+    """Keeps one function running by starting a worker for it.
+
+    Replaces the worker if the worker crashes, is stuck or must consume other topics.
+    """
 
     def __init__(
         self,
@@ -364,7 +368,10 @@ class FunctionRunner:
         on_change: Callable[[], None] = lambda: None,
         restart_s: float = RESTART_S,
     ) -> None:
-        """`bus_clock` is passed to `Worker` and the watchdog; `restart_s` is the first wait after a crash."""
+        """Creates the runner of `function`. `restart_s` is the first delay before a crashed worker is restarted.
+
+        `bus_clock` is the clock for the worker's waits for the bus, and for the watchdog.
+        """
         self.function = function
         self.counters = Counters(
             function.name,
@@ -396,7 +403,10 @@ class FunctionRunner:
         self._restart_s = restart_s
 
     async def run(self, stopping: asyncio.Event) -> None:
-        """Runs workers until `stopping` is set or the function's code contradicts its declaration."""
+        """Runs the function's workers until `stopping` is set.
+
+        Also ends after a DeclarationError, for example if the handler emits an event type that it did not declare.
+        """
         process, function = self._process, self.function
         if process.replace is None:
             await self._run(stopping)
@@ -458,18 +468,19 @@ class FunctionRunner:
                 await _sleep(clock.sleep(wait_s), stopping)
 
     def _made_since(self, topics: Sequence[str]) -> Sequence[str]:
-        """Returns the `topics` that were created after the function started.
+        """Returns those of `topics` that were created after the function started.
 
-        Returns none unless the function starts to read at the latest offset.
+        Returns an empty sequence unless the function is set to start reading at the latest offset.
         """
         if self.function.start.at != "latest" or self._existing is None:
             return ()
         return [name for name in topics if name not in self._existing]
 
     async def _sources(self, stopping: asyncio.Event) -> Sequence[str]:
-        """The topics to read. Waits until a topic matches the patterns, and until all named topics exist.
+        """Returns the function's input topics. Waits until there is at least one, and until all of them exist.
 
-        Named topics were created at the start. A missing one was deleted and may be created again.
+        A function selects topics by name or by pattern. Those selected by name were created when the function started.
+        So a missing one was deleted, and may be created again.
         """
         told = False
         while not stopping.is_set():

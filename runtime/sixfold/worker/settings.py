@@ -35,7 +35,7 @@ class DrainTimeouts(NamedTuple):
 
     @classmethod
     def within(cls, handlers_s: float) -> DrainTimeouts:
-        """Returns the timeouts of all steps, derived from `handlers_s`, the time for running handlers to finish."""
+        """Computes the timeouts of all shutdown steps from `handlers_s`, the time that handlers get to finish."""
         return cls(handlers_s, handlers_s / 10, handlers_s / 10 + 1)
 
 
@@ -111,9 +111,10 @@ class WorkerSettings:
     assigned."""
 
     def for_batches(self, batch: Batch, lanes: int, *, by_partition: bool) -> WorkerSettings:
-        """Returns a copy with limits that are large enough to fill the batches of a batch handler.
+        """Returns a copy of these settings, with limits that are large enough to fill a batch handler's batches.
 
-        The backlog can hold `lanes` full batches. With `by_partition`, it can hold one more for each partition.
+        `lanes` is the number of full batches that the backlog of fetched records must hold. With `by_partition`, the
+        backlog can hold one more batch for each partition.
         """
         return dataclasses.replace(
             self,
@@ -132,7 +133,10 @@ class WorkerSettings:
         return dataclasses.replace(self, linger_s=max(self.linger_s, min(LINGER_EACH_S * functions, LINGER_MAX_S)))
 
     def wait_s(self, empty: int) -> float:
-        """How long a fetch waits after `empty` fetches in a row without a record."""
+        """Returns how many seconds the next fetch may wait for records.
+
+        `empty` is the number of fetches in a row that returned no record.
+        """
         return min(self.fetch_wait_s * 2.0 ** min(empty, 20), self.idle_wait_s)
 
     @property

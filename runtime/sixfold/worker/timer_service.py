@@ -60,7 +60,7 @@ class TimerService:
         self.changed()
 
     def changed(self) -> None:
-        """Wakes `run` to find the next due timer. Call it when a timer was set or partitions were assigned."""
+        """Wakes the timer loop to find the next due timer. Call this after setting a timer or getting partitions."""
         self._changed.set()
 
     @property
@@ -99,7 +99,10 @@ class TimerService:
                     wait.cancel()
 
     def _states(self) -> list[PartitionState]:
-        """Returns the state of each partition whose timers may fire here: those that this worker is not giving up."""
+        """Returns the state of each partition whose timers this worker may fire.
+
+        Partitions that the worker is handing over to another worker are left out.
+        """
         states = dict.fromkeys(partition.state for partition in self._partitions.values())
         return [state for state in states if all(each.accepting for each in state.partitions)]
 

@@ -88,9 +88,9 @@ class Watchdog:
         self._hanging = 0
 
     def look(self, sight: ProgressSnapshot) -> str:
-        """Returns a message if the worker seems stuck; an empty string if it made progress since the last check.
+        """Compares the worker's progress `sight` with the previous one. Returns why the worker seems stuck, or "".
 
-        After a message, the caller must ask the bus for the consumer lag and call `confirm`.
+        If a reason is returned, the caller must ask the bus for the consumer lag and pass it to the method `confirm`.
         """
         last, self._last = self._last, sight
         if last is None or not (last.joined or sight.joined):
@@ -150,10 +150,10 @@ class Worker:
         on_change: Callable[[], None] = lambda: None,
         journal: Journal | None = None,
     ) -> None:
-        """`topics` are the topics to read, by default `function.sources`. Those in `whole` are read from the beginning.
+        """Creates a worker that runs `function` on `topics`, by default on the function's own input topics.
 
-        `bus_clock` measures waits for the bus. By default it is the machine's clock, because a test that controls
-        `process.clock` does not control the bus.
+        The topics listed in `whole` are read from the beginning. `bus_clock` measures waits for the bus. By default it
+        is the machine's clock, because a test that controls `process.clock` does not control the bus.
         """
         self.function = function
         self.counters = counters or Counters(function.name)
@@ -317,7 +317,7 @@ class Worker:
         return {tp: partition.backlog_records for tp, partition in self._fetcher.partitions.items()}
 
     def count(self) -> None:
-        """Updates the gauges in `counters`: running handlers, circuit breaker, standby lag and pending retries."""
+        """Updates the worker's gauge metrics: running handlers, circuit breaker, standby lag and pending retries."""
         self.counters.running = self._handling.running
         self.counters.breaker = self._handling.breaker
         self.counters.standby_lag = self._consumer.standby_lag
@@ -372,7 +372,7 @@ class Worker:
         return self._handling.calls()
 
     def _state(self, number: int) -> PartitionState:
-        """The state shared by all partitions with this number, created if necessary."""
+        """Returns the state that partition `number` of all input topics shares. Creates the state if necessary."""
         for partition in self._fetcher.partitions.values():
             if partition.tp.partition == number and partition.owned:
                 return partition.state
@@ -387,9 +387,9 @@ class Worker:
         return state
 
     async def on_revoked(self, partitions: Sequence[TopicPartition]) -> None:
-        """Finishes running handlers of these partitions and commits.
+        """Waits for the running handlers of `partitions`, and commits their results.
 
-        The bus calls this during a rebalance, before it gives them to another member of the group.
+        The bus calls this method during a rebalance, before it gives the partitions to another member of the group.
         """
         held = [self._fetcher.partitions[tp] for tp in partitions if tp in self._fetcher.partitions]
         await self._drain(held, self._limits.revoke_s * REVOKE_SHARE)
@@ -429,9 +429,9 @@ class Worker:
 
 
 async def _until(over: Sequence[asyncio.Task[Any]], tasks: Sequence[asyncio.Task[Any]]) -> None:
-    """Waits until one of the tasks in `over` is done, and cancels the others in `over`.
+    """Waits until a task in either list ends. Then cancels all tasks in the list `over`, but none in `tasks`.
 
-    If one of `tasks` or `over` fails first, raises its exception.
+    If the task that ended has failed, raises its exception.
     """
     try:
         ended, _ = await asyncio.wait([*over, *tasks], return_when=asyncio.FIRST_COMPLETED)

@@ -46,7 +46,7 @@ def key_of(command: Document) -> str:
 
 
 def deployment_of(command: Document) -> str:
-    """Returns the key of a command's deployment. It is unique across all groups."""
+    """Returns `<group id>/<deployment id>` for the deployment of `command`. This key is unique across all groups."""
     return f"{command['group_id']}/{command['deployment_id']}"
 
 
@@ -87,7 +87,7 @@ class Journal:
         _write_journal(self._handled_path, self._handled)
 
     def post(self, reports: Iterable[Document]) -> None:
-        """Stores status reports until the gateway gets them. Removes the commands that they report as ended."""
+        """Stores status reports until the gateway gets them. Removes each command that is reported as ended."""
         for report in reports:
             self.outbox.append(report)
             command = self.commands[key_of(report)]
@@ -156,7 +156,7 @@ class Log(Protocol):
 
 
 def backoff_s(failures: int) -> float:
-    """Returns the wait after a number of failures in a row. It varies, so that many agents do not retry at once."""
+    """Returns the seconds to wait after consecutive failures. The time is random, so agents do not retry together."""
     longest_s = min(BACKOFF_S * 2.0 ** min(failures, 16), BACKOFF_S_MAX)
     return longest_s * (256 + os.urandom(1)[0]) / 512
 
@@ -226,13 +226,14 @@ class Agent:
         """When the next heartbeat of each accepted command is due."""
 
     def stop(self) -> None:
-        """Makes `run` return. May be called from any thread and from a signal handler."""
+        """Stops the agent: its method `run` returns. May be called from any thread and from a signal handler."""
         self._ended.put(None)
 
     def run(self, *, alive: Callable[[], None] = lambda: None, alive_s: float | None = None) -> None:
-        """Runs until `stop`. Raises StartError, and OSError if the journal cannot be written.
+        """Runs the agent until its method `stop` is called.
 
-        Calls `alive` every `alive_s` seconds, unless the agent is blocked.
+        Calls `alive` every `alive_s` seconds, unless the agent is blocked. Raises StartError, and OSError if the
+        journal cannot be written.
         """
         self._check_public_key()
         with self._lock_folder():
@@ -301,7 +302,7 @@ class Agent:
             self._fail(key, _RESTART)
 
     def _fail(self, key: str, message: str) -> None:
-        """Reports a command as failed, unless it has ended."""
+        """Reports that the command with the id `key` has failed. Does nothing if the command has already ended."""
         if command := self._journal.commands.get(key):
             step = {"lifecycle_event": command["lifecycle_event"], "error_code": "UnknownError", "message": message}
             self._journal.post([report_of(command, "Failed", **step, ended_at_ms=_now_ms())])
@@ -326,9 +327,9 @@ class Agent:
                 after, failures = max([after, *(each["position"] for each in envelopes)]), 0
 
     def _receive(self, envelope: Document, role: bool) -> None:
-        """Verifies a command in a child process, and accepts it if it is valid.
+        """Verifies the command in `envelope` in a child process, and accepts the command if it is valid.
 
-        Raises ChildProcessError if the child ends without an answer.
+        `role` says whether the instance has an IAM role. Raises ChildProcessError if the child ends without an answer.
         """
         command = _claimed(envelope)
         with self._changed:
@@ -394,7 +395,10 @@ class Agent:
             self._follow(key, child)
 
     def _follow(self, key: str, child: _Child) -> None:
-        """Stores the reports of the running command until it has ended."""
+        """Stores the status reports that the process `child` sends, until its deployment command has ended.
+
+        `key` identifies the command in the agent's journal.
+        """
         refused = ""
         while key in self._journal.commands and (messages := child.listen()):
             refused = messages[-1].get("refused", "")

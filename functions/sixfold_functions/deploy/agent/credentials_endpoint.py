@@ -50,9 +50,9 @@ class Endpoint:
         self.port = 0
 
     def environment(self, uid: int | None) -> dict[str, str]:
-        """Returns the variables with which AWS SDKs find endpoint, region and credentials.
+        """Returns the environment variables that give AWS SDKs the URL, the region and the source of credentials.
 
-        Creates the token file for user `uid`; None is the agent's own user.
+        Also writes this endpoint's access token to a file for the Unix user `uid` (None: the agent's own user).
         """
         path = self._folder / f"{os.geteuid() if uid is None else uid}"
         if not path.exists():

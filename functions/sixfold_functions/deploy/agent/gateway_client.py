@@ -61,9 +61,9 @@ class Connection:
             ) from error
 
     def commands(self, after: int, wait_s: float) -> tuple[list[dict[str, Any]], bool]:
-        """Returns the signed commands after offset `after`, and whether the instance has an IAM role.
+        """Fetches this instance's signed commands from the gateway, starting after the offset given as `after`.
 
-        Waits up to `wait_s` for a command.
+        Waits up to `wait_s` for a command. Returns the commands, and whether the instance has an IAM role.
         """
         path = f"/deploy/agents/{self._settings.instance}/commands?after={after}&wait={wait_s:g}"
         with self._request("GET", path, wait_s=wait_s) as response:
@@ -121,7 +121,10 @@ class Connection:
             yield response
 
     def _signed(self, method: str, host: str, target: str, body: bytes) -> dict[str, str]:
-        """Returns the headers of a request, with its signature. The parameters in `target` must be sorted."""
+        """Returns the headers of a request, with its signature.
+
+        `target` is the path with the query string, whose parameters must be sorted.
+        """
         stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
         scope = (stamp[:8], REGION, _SERVICE, "aws4_request")
         path, _, query = target.partition("?")

@@ -69,11 +69,11 @@ class Log:
         self._left -= len(data)
 
     def tail(self) -> str:
-        """Returns the output since the last `mark`, at most the last TAIL_BYTES."""
+        """Returns the last `TAIL_BYTES` bytes of the output that was written since the method `mark` was called."""
         return self._tail.decode(errors="ignore")
 
     def last_output(self) -> str:
-        """Returns the last non-empty line at the end of the log; "" if a script did not print that line."""
+        """Returns the log's last non-empty line if it is output of a script (stdout or stderr); otherwise ""."""
         lines = (line.partition("]") for line in reversed(self.tail().splitlines()))
         source, _, text = next((each for each in lines if each[2].strip() or not each[1]), ("", "", ""))
         return text.rstrip() if source in ("[stdout", "[stderr") else ""
@@ -96,11 +96,11 @@ async def run(
     sandbox: Sequence[str] = (),
     program: Sequence[str] = (),
 ) -> None:
-    """Runs the script `name` of the revision in `folder`. The folder is its working directory.
+    """Runs the deployment script `name`. `folder` has the files of the revision, and is the working directory.
 
-    `program` is the command that interprets the script; without it, the script is executed.
-    `sandbox` is a command prefix from `sandbox.wrapper`. The process is then bubblewrap, which leads the script's
-    process group and ends with it.
+    `program` is the command that interprets the script; without it, the script is executed directly. `sandbox` is a
+    command prefix from the function `sandbox.wrapper`. With this prefix, the started process is bubblewrap, which leads
+    the script's process group and ends when the script ends.
 
     Raises ScriptError if the script is missing, cannot start, fails, exceeds `timeout_s` or leaves its output open.
     """
@@ -170,10 +170,10 @@ async def run(
 
 
 def sandbox_of(data_dir: Path, folder: Folder, archive: Path, environment: Mapping[str, str]) -> tuple[str, ...]:
-    """Returns the command prefix that hides `data_dir` from a script; empty if there is no sandbox.
+    """Returns the command prefix that runs a script in a sandbox, which hides `data_dir`; empty if there is no sandbox.
 
-    The script can write to its revision's `archive`, to the instance's root, and to a home and /tmp folder of this
-    instance.
+    The script can write to `archive` (the folder with the revision's files), and to the instance's root, home and /tmp
+    folders.
     """
     for each in (folder.home, folder.temporary):
         each.mkdir(mode=0o700, exist_ok=True)
@@ -188,7 +188,10 @@ def sandbox_of(data_dir: Path, folder: Folder, archive: Path, environment: Mappi
 
 
 def _make_ready(folder: Path, name: str, log: Log, *, executable: bool) -> bytes:
-    """Checks that the script is a file of the revision, and makes it executable. Returns its first line."""
+    """Checks that the script `name` is a file in the revision's `folder`. Returns the script's first line.
+
+    If `executable` is true, also makes the script executable.
+    """
     try:
         with pinned(folder / name, folder) as script:
             if not script.is_file():
@@ -232,7 +235,7 @@ def _go(process: subprocess.Popen[bytes]) -> None:
 
 
 async def _end(pid: int, ended: asyncio.Future[int], *, sandboxed: bool) -> None:
-    """Sends SIGTERM to the process group, and SIGKILL after KILL_AFTER_S."""
+    """Sends SIGTERM to a script's process group, and SIGKILL at most `KILL_AFTER_S` seconds later."""
     if sandboxed:
         ask_to_end(pid)
     elif not _signal(pid, signal.SIGTERM):

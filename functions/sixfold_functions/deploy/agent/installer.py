@@ -52,7 +52,7 @@ class Chmod(msgspec.Struct, frozen=True, tag="chmod", tag_field="type"):
 
 
 class Chown(msgspec.Struct, frozen=True, tag="chown", tag_field="type"):
-    """Set owner and group of a file or folder that the plan creates."""
+    """A step of an installation plan: sets the owner and group of a file or folder that the plan creates."""
 
     path: str
     owner: str | None
@@ -153,7 +153,7 @@ class _Builder:
     def permit(self, permission: Permission) -> None:
         """Adds a permission from the AppSpec file to the installation plan, as CodeDeploy does.
 
-        If it names a file, it applies to that file. If it names a folder, it applies to what the plan creates in it.
+        A permission for a file applies to that file. One for a folder applies to what the plan creates in the folder.
         """
         if permission.object in self._copies:
             if permission.pattern != "**" or permission.excepts:
@@ -285,7 +285,7 @@ def _copy(source: Path, archive: Path, place: Path) -> None:
 
 
 def _copy_file(file: Path, new: Path, name: str) -> None:
-    """Copies content and mode. `new` must not exist, because a link there would be followed."""
+    """Copies the content and mode of `file` to the path `new`, which must not exist, so that no link is followed."""
     status = file.stat()
     if not stat.S_ISREG(status.st_mode):
         raise InstallError(

@@ -30,7 +30,7 @@ class Envelope(msgspec.Struct, frozen=True):
 
 
 class Commands(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Response to `GET /deploy/agents/{instance}/commands?after=N&wait=SECONDS`."""
+    """The gateway's response to an agent that polls `GET /deploy/agents/{instance}/commands?after=N&wait=SECONDS`."""
 
     commands: list[Envelope]
     role: bool = False
@@ -57,7 +57,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """A deployment agent's report on the status of a command.
 
     The body of `POST /deploy/agents/{instance}/reports` is a list of reports, oldest first. A report does not name the
-    instance, which is known from the credential. See `DeploymentStepReported` and `Step`.
+    instance, because the agent's credential identifies it. See also the classes `DeploymentStepReported` and `Step`.
     """
 
     group_id: Name

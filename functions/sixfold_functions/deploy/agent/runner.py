@@ -162,7 +162,7 @@ class _Runner:
         return _Job(min(sum(each.timeout_s for each in scripts), appspec.TIMEOUT_S_MAX), run_scripts)
 
     async def _until_stopped(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Runs `work`. Raises StoppedError if `stop` cancels it."""
+        """Runs `work`. Raises StoppedError if a call of the method `stop` cancels the work."""
         if self._stopped:
             raise StoppedError(self._stopped)
         self._interruptible = asyncio.ensure_future(work())

@@ -16,7 +16,7 @@ from sixfold_functions.deploy.agent.settings import Settings
 
 
 def folder_of(data_dir: Path, instance: str) -> Path:
-    """Returns the folder of a local instance."""
+    """Returns the folder of a deployment instance whose agent runs on this machine."""
     return data_dir / "deploy" / "instances" / instance
 
 
@@ -34,7 +34,7 @@ def settings_of(data_dir: Path, instance: str) -> Settings:
 
 
 def log_of(name: str) -> Log:
-    """Returns a log for the agent's threads that writes to the log of the process `name`."""
+    """Returns a logging function for the agent's threads. It labels each message with the process name `name`."""
 
     def log(level: str, event: str, **fields: object) -> None:
         getattr(structlog.get_logger(), level)(event, process=name, **fields)
@@ -43,7 +43,7 @@ def log_of(name: str) -> Log:
 
 
 async def run(process: Process) -> None:
-    """Runs the agent of the instance `--instance`."""
+    """Runs the deployment agent of the instance that the option `--instance` names."""
     if "instance" not in process.options:
         raise UsageError("deploy.agent needs the option --instance NAME")
     loop = asyncio.get_running_loop()

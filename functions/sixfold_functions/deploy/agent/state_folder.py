@@ -27,10 +27,10 @@ class OutsideRootError(SixfoldError):
 
 @contextlib.contextmanager
 def pinned(place: Path, top: Path) -> Iterator[Path]:
-    """Opens `place` and yields a path that keeps pointing to the same file or folder.
+    """Opens the file or folder `place`, and yields a path that keeps pointing to it even if it is moved or replaced.
 
-    Scripts, and processes that they leave running, can change `top` at any time. Access through the yielded path cannot
-    be redirected by such a change. Raises OutsideRootError if `place` is not within `top`.
+    Deployment scripts, and processes that they leave running, can change the contents of the folder `top` at any time.
+    Such a change cannot redirect the yielded path. Raises OutsideRootError if `place` is not within `top`.
     """
     handle = os.open(place, os.O_PATH)
     try:
@@ -64,7 +64,10 @@ class Folder:
             each.mkdir(mode=0o700, exist_ok=True)
 
     def revision(self, group_id: str, deployment_id: str) -> Path:
-        """Returns the folder of a deployment with `<digest>.tar.gz`, the unpacked `archive/`, `spec` and `logs/`."""
+        """Returns the path of the folder in which the agent keeps the files of one deployment.
+
+        The folder contains `<digest>.tar.gz`, the unpacked `archive/`, `spec` and `logs/`.
+        """
         return self._revisions / group_id / safe_name(deployment_id)
 
     def kept(self, digest: str) -> Path | None:
@@ -96,9 +99,9 @@ class Folder:
         private_files.replace(self._instructions / f"{group_id}_last_successful_install", deployment_id.encode())
 
     def on_instance(self, path: str) -> Path:
-        """Returns the real path of the instance's absolute `path`.
+        """Converts an absolute `path` on the instance to the real path below the folder that is the instance's root.
 
-        Raises OutsideRootError if a symbolic link leads out of the root.
+        Raises OutsideRootError if a symbolic link leads out of that folder.
         """
         place = self.root / path.lstrip("/")
         if not place.parent.resolve().is_relative_to(self.root.resolve()):
@@ -106,7 +109,10 @@ class Folder:
         return place
 
     def prune(self, group_id: str, current: str) -> None:
-        """Deletes the oldest revisions beyond REVISIONS_MAX, except the current and the last installed one."""
+        """Deletes the oldest revisions of a deployment group if it has more than `REVISIONS_MAX` (5).
+
+        Always keeps the revision named `current` and the one that was installed last.
+        """
         last = self.last_install(group_id)
         kept = {safe_name(current), last.name if last else ""}
         folders = sorted((self._revisions / group_id).iterdir(), key=lambda each: each.stat().st_mtime_ns)

@@ -25,7 +25,7 @@ _LOCK_POLL_S = 0.1
 
 
 def main(words: list[str]) -> int:
-    """Runs until SIGTERM, or until the supervisor has ended. Returns the exit code."""
+    """Runs a deployment agent until SIGTERM, or until the supervisor has ended. Returns the exit code."""
     options = dict(zip(words[::2], words[1::2], strict=True))
     data_dir, line = Path(options["--data-dir"]), entrypoint.Lifeline.from_environment(os.environ)
     assert line is not None, "only the supervisor starts this module"
@@ -54,7 +54,10 @@ def main(words: list[str]) -> int:
 
 
 def _create_key(data_dir: Path) -> None:
-    """Creates the system's key pair if it is missing. Uses a child process, which saves 2 MB in this process."""
+    """Creates the key pair that signs commands for agents, if it is missing.
+
+    A child process does the work, so that this process needs 2 MB less memory.
+    """
     if not (data_dir / "deploy" / signed_command.PUBLIC_NAME).exists():
         if (pid := os.fork()) == 0:
             try:
@@ -65,9 +68,9 @@ def _create_key(data_dir: Path) -> None:
 
 
 def _acquire(lock: FileLock) -> None:
-    """Acquires the lock of this agent. Raises LockHeldError after a timeout.
+    """Acquires the lock of this agent, and waits while it is held. Raises LockHeldError after a timeout.
 
-    An older process of this agent may still hold the lock if its supervisor has died.
+    An older process of this agent may still hold the lock if the supervisor of that process has died.
     """
     for _ in range(int(entrypoint.LOCK_WAIT_S / _LOCK_POLL_S)):
         try:

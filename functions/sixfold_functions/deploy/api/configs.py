@@ -23,7 +23,10 @@ DEFAULTS = {
 
 
 def _routed(platform: str, canaries: tuple[int, ...], lines: Mapping[str, int]) -> dict[str, Document]:
-    """Returns the predefined CodeDeploy configurations (all at once, canary, linear) for `platform`, by name."""
+    """Returns the predefined CodeDeploy configurations (all at once, canary, linear) for `platform`, by name.
+
+    `canaries` has the minutes of each canary configuration. `lines` has the minutes per step of each linear one.
+    """
     found: dict[str, Document] = {"AllAtOnce": {"type": "AllAtOnce"}}
     for minutes in canaries:
         canary = {"canaryPercentage": 10, "canaryInterval": minutes}
@@ -54,7 +57,7 @@ def _find(request: Request, name: str) -> Document:
 
 
 def check_use(request: Request, name: str, platform: str) -> None:
-    """Raises AwsError unless the configuration exists and is for this compute platform."""
+    """Raises AwsError unless the deployment configuration `name` exists and is for the compute platform `platform`."""
     found = _find(request, name).get("computePlatform", "Server")
     if found != platform:
         message = f"The deployment configuration {name} is for the compute platform {found}; expected {platform}"

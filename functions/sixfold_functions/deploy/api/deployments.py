@@ -140,7 +140,11 @@ def _replaced(request: Request, group: Document, newest_first: Sequence[Deployme
 
 
 async def _registered_revision(request: Request, group: Document, deployments: Sequence[DeploymentChanged]) -> Document:
-    """Returns the revision in the request, and registers it if it is new. The default is the group's last good one."""
+    """Returns the revision that the request names, and registers it if it is new.
+
+    If the request names none, returns the last one that succeeded in the deployment group, not counting repairs such as
+    rollbacks.
+    """
     name = request.given["applicationName"]
     if "revision" not in request.given:
         await request.allow_application(name, action="codedeploy:GetApplicationRevision")
@@ -176,7 +180,7 @@ async def _allowed(request: Request, history: client.History, deployment_id: str
 
 
 async def _deployment(request: Request, history: client.History | None = None) -> DeploymentChanged:
-    """Returns the deployment that the call names, after a check of the permission."""
+    """Checks the caller's permission, and returns the deployment whose id is in the API request."""
     wanted = request.given["deploymentId"]
     found = await _allowed(request, history or await client.history(request.process), wanted)
     if found is None:
@@ -185,7 +189,10 @@ async def _deployment(request: Request, history: client.History | None = None) -
 
 
 def _names(request: Request, deployment: DeploymentChanged) -> tuple[str, str]:
-    """Returns the current names of a deployment's application and group; the original names if they were deleted."""
+    """Returns the current names of a deployment's application and group.
+
+    If the application or the group was deleted, returns the names that are stored with the deployment.
+    """
     group = request.known.all("group").get(deployment.group_id)
     application = group and request.known.all("application").get(group["applicationId"])
     if group and application:
@@ -198,14 +205,17 @@ def _replaces_instances(group: Document) -> bool:
 
 
 def _is_blue_green(request: Request, deployment: DeploymentChanged) -> bool:
-    """Returns whether a deployment is blue/green. Before it has begun, the style of its group decides."""
+    """Returns whether a deployment is blue/green. If it has not begun yet, the settings of its group are used."""
     if deployment.targets or deployment.blue_green or revisions.is_repair(deployment):
         return deployment.blue_green
     return _replaces_instances(request.known.all("group").get(deployment.group_id, {}))
 
 
 def _info(request: Request, history: client.History, deployment: DeploymentChanged) -> Result:
-    """Returns the `DeploymentInfo`. Settings that were not in the request come from the current group."""
+    """Describes `deployment` as CodeDeploy's `DeploymentInfo`.
+
+    Settings that were not given when the deployment was created come from its deployment group as it is now.
+    """
     group, (application, name) = request.known.all("group").get(deployment.group_id, {}), _names(request, deployment)
     others = history.newest_first(deployment.group_id)
     earlier = [each for each in others if each.created_at_ms < deployment.created_at_ms]
@@ -250,7 +260,10 @@ def _error(deployment: DeploymentChanged) -> Result | None:
 
 
 def _origin(deployment: DeploymentChanged) -> Result:
-    """Returns the `creator` of a deployment, and the `rollbackInfo` that links a rollback to the failed deployment."""
+    """Returns the fields `creator` and `rollbackInfo` for the API's description of a deployment.
+
+    `rollbackInfo` links a failed deployment and its rollback to each other.
+    """
     own, undo = deployment.deployment_id, deployment.rollback_id
     if deployment.creator.startswith(model.ROLLBACK):
         failed = deployment.creator.removeprefix(model.ROLLBACK)
@@ -329,9 +342,9 @@ async def _skip_wait(request: Request) -> Result:
 
 
 async def _end_wait(request: Request, status: str, signal: str, code: str) -> Result:
-    """Sends `signal` to a blue/green deployment that is waiting, so that it continues.
+    """Sends `signal` to a blue/green deployment that is waiting, so that the deployment continues.
 
-    Raises AwsError with `code` if the deployment is running but its status is not `status`.
+    `status` is the expected status. If a running deployment has another one, raises AwsError with the code `code`.
     """
     deployment = await _deployment(request)
     name = f"deployment {deployment.deployment_id}"

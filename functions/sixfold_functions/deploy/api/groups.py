@@ -150,7 +150,7 @@ async def _delete(request: Request) -> Result:
 async def delete(request: Request, groups: Sequence[Document], *more: catalog.Change) -> None:
     """Deletes deployment groups, after stopping their deployments. Running rollbacks are not stopped.
 
-    The catalog changes `more` are stored together with the deletion.
+    The argument `more` holds other changes to the catalog, which are stored together with the deletion.
     """
     async with locked(request, groups):
         await request.commit()
@@ -167,9 +167,10 @@ async def delete(request: Request, groups: Sequence[Document], *more: catalog.Ch
 
 @contextlib.asynccontextmanager
 async def locked(request: Request, groups: Sequence[Document]) -> AsyncIterator[None]:
-    """Locks groups, so that no call creates a deployment in them meanwhile.
+    """Locks deployment groups during the `with` block, so that no other API call creates a deployment in them.
 
-    A deployment request refers to its group by name. After a rename or a deletion, it would create the group again.
+    A deployment request refers to its group by name. If the group were renamed or deleted at the same time, the request
+    would create the group again.
     """
     async with contextlib.AsyncExitStack() as held:
         for each in groups:
@@ -196,7 +197,7 @@ async def _check_role(request: Request, group_arn: str) -> None:
 
 
 def _with_settings(request: Request, before: Document) -> Document:
-    """Returns the group `before`, updated with the settings in the call. Raises AwsError."""
+    """Returns a copy of the deployment group `before`, updated with the settings in `request`. Raises AwsError."""
     given = {member: value for member, value in request.given.items() if member not in _NO_SETTINGS}
     group, platform = {**before, **given}, before["computePlatform"]
     _check_supported(given, platform)

@@ -45,7 +45,10 @@ _IDENTITIES: Mapping[str, tuple[str, str, str]] = {
 
 
 async def _allowed(request: Request, name: str) -> Document | None:
-    """Checks the name and the permission for an instance, and returns the instance if it exists."""
+    """Checks that `name` is a valid instance name and that the caller has permission for this instance.
+
+    Returns the instance, or None if it does not exist.
+    """
     if not _NAME.fullmatch(name):
         message = f"The instance's name is {name[:SHOWN_CHARS_MAX]!r}; expected up to 64 letters, digits or . _ -"
         raise AwsError("InvalidInstanceNameException", message)

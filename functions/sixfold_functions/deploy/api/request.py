@@ -39,20 +39,24 @@ def arn_of(kind: str, name: str) -> str:
 
 
 class Locks:
-    """Locks that serialize the calls on one group. A call that also needs `catalog.changing` must take that first."""
+    """Locks that make the API calls for one deployment group run one at a time.
+
+    A call that also needs the catalog's lock (`catalog.changing`) must take the catalog's lock first.
+    """
 
     def __init__(self) -> None:
         self._groups: weakref.WeakValueDictionary[str, asyncio.Lock] = weakref.WeakValueDictionary()
 
     def group(self, group_id: str) -> asyncio.Lock:
-        """Returns the lock that a call holds while it creates a deployment in a group, or renames or deletes it."""
+        """Returns the lock that API calls hold to create a deployment in a group, or to rename or delete the group."""
         return self._groups.setdefault(group_id, asyncio.Lock())
 
 
 class Request(iam.ApiCall):
-    """One call of the API, with the catalog and the permission checks that its operation needs.
+    """One call of the CodeDeploy API, with the stored resources and the permission checks that it needs.
 
-    An operation must call `allow` before it reveals anything, and `commit` before it changes anything.
+    An operation must check permissions (method `allow`) before it reveals anything. It must write the audit record
+    (method `commit`) before it changes anything.
     """
 
     def __init__(self, process: Process, call: Call, recorder: iam.Recorder, known: Catalog, locks: Locks) -> None:
@@ -63,13 +67,13 @@ class Request(iam.ApiCall):
     # Permissions.
 
     async def allow_application(self, name: str, *, action: str = "") -> Document | None:
-        """Checks the permission for an application, and returns the application if it exists."""
+        """Checks the caller's permission for an application. Returns the application; None if it does not exist."""
         found = self.known.application(name)
         await self.allow(arn_of("application", name), action=action, tags=(found or {}).get("tags", ()))
         return found
 
     async def allow_group(self, application: str, name: str, *, action: str = "") -> Document | None:
-        """Checks the permission for a deployment group, and returns the group if it exists."""
+        """Checks the caller's permission for the deployment group `name`. Returns the group, or None if missing."""
         found = self.known.group(application, name)
         arn = arn_of("deploymentgroup", f"{application}/{name}")
         await self.allow(arn, action=action, tags=(found or {}).get("tags", ()))
@@ -111,13 +115,16 @@ class Request(iam.ApiCall):
     # Lists.
 
     def batch(self, member: str, limit: int = BATCH_MAX, code: str = "BatchLimitExceededException") -> list[str]:
-        """Returns the names in the parameter `member`, without duplicates. Raises AwsError if there are too many."""
+        """Returns the list of names in the API request's field `member`, without duplicates.
+
+        Raises AwsError with the error code `code` if the list has more than `limit` names.
+        """
         if len(self.given[member]) > limit:
             raise AwsError(code, f"BatchGet size limit is {limit}")
         return list(dict.fromkeys(self.given[member]))
 
     def page_of_names(self, member: str, names: Iterable[str]) -> Result:
-        """Sorts `names` alphabetically, and returns the page that the call asks for in the response field `member`."""
+        """Sorts `names` alphabetically. Returns a response with the requested page of them in the field `member`."""
         return self.page(member, ((name, name) for name in names))
 
 

@@ -65,7 +65,10 @@ def name_of(location: Document) -> str:
 
 
 def location_of(deployment: DeploymentChanged) -> Document:
-    """Returns the `RevisionLocation` of a deployment. An uploaded artifact is in Sixfold's own bucket."""
+    """Returns where a deployment's revision is stored, as a `RevisionLocation` of the AWS API.
+
+    An uploaded artifact is reported as an object in the S3 bucket `sixfold`.
+    """
     if deployment.location:
         return dict(json.loads(deployment.location))
     return {"revisionType": "S3", "s3Location": {"bucket": "sixfold", "key": deployment.artifact, "bundleType": "tgz"}}
@@ -98,13 +101,16 @@ def key_of(application: Document, location: Document) -> str:
 
 
 def of(request: Request, application: Document) -> dict[str, Document]:
-    """Returns the registered revisions of an application by key."""
+    """Returns the registered revisions of an application, keyed by `<application id>/<hash of location>`."""
     prefix = f"{application['applicationId']}/"
     return {key: each for key, each in request.known.all("revision").items() if key.startswith(prefix)}
 
 
 def registration(request: Request, application: Document, location: Document, **info: str) -> list[catalog.Change]:
-    """Returns the catalog changes that register a revision with `info`, or update its `info` if it is registered."""
+    """Returns the changes to the deployment catalog that register the revision at `location`.
+
+    `info` has fields of the revision's `genericRevisionInfo`. If the revision is already registered, they are updated.
+    """
     key, stored = key_of(application, location), of(request, application)
     before = stored.pop(key, {"revisionLocation": location, "genericRevisionInfo": {"registerTime": request.now_s}})
     document = {**before, "genericRevisionInfo": {**before["genericRevisionInfo"], **info}}
@@ -119,7 +125,10 @@ async def _application(request: Request) -> Document:
 
 
 async def _with_use(request: Request, application: Document) -> dict[str, Document]:
-    """Returns the `RevisionInfo` of an application's revisions by key. Includes deployed but unregistered ones."""
+    """Returns the revisions of an application, each as CodeDeploy's `RevisionInfo`, by their key in the catalog.
+
+    Includes revisions that were deployed but never registered.
+    """
     history = await client.history(request.process)
     found = {
         key: {**each, "genericRevisionInfo": {**each["genericRevisionInfo"], "deploymentGroups": []}}

@@ -116,7 +116,7 @@ def create(
 
 
 def _location_of(github: str, commit: str, s3: str) -> dict[str, Any]:
-    """Returns CodeDeploy's `RevisionLocation`; empty for a revision on this machine."""
+    """Converts --github, --commit and --s3 to CodeDeploy's `RevisionLocation`; empty for a local revision."""
     if github:
         if not re.fullmatch(r"[0-9a-f]{40}", commit):
             raise UsageError(f"--commit is {commit[:80]!r}; --github needs a commit id of 40 hexadecimal digits")
@@ -380,7 +380,7 @@ def rollback(
 
 
 async def _request_before(process: Process, bad: DeploymentChanged) -> DeploymentRequested:
-    """Returns a request to deploy the last revision that succeeded before `bad` and differs from it."""
+    """Returns a request that undoes the deployment `bad`: it deploys the last other revision that succeeded earlier."""
     known, earlier = await catalog.read(process), (await client.history(process)).newest_first(bad.group_id)
     group = known.all("group").get(bad.group_id)
     good = [
@@ -437,7 +437,10 @@ _MARKS = {model.PENDING: "[dim]·[/]", model.IN_PROGRESS: "[yellow]▸[/]", mode
 async def follow_changes(
     process: Process, deployment: DeploymentChanged, take: Callable[[Change], None]
 ) -> DeploymentChanged:
-    """Calls `take` with each change of a deployment and its instances until it has ended. Returns its last state."""
+    """Follows a deployment until it ends, and returns its final state.
+
+    The callback `take` is called with each change of the deployment or of one of its instances.
+    """
 
     async def pass_on(changes: AsyncGenerator[DeploymentTargetChanged, None]) -> None:
         async with contextlib.aclosing(changes):
@@ -487,7 +490,7 @@ def hint(deployment: DeploymentChanged) -> str:
 
 
 class Lines:
-    """Prints a line to standard error for each finished lifecycle event and each reason to wait."""
+    """Prints a deployment's progress to standard error: each finished lifecycle event, and why the deployment waits."""
 
     def __init__(self) -> None:
         self._last: dict[str, list[str]] = {}
@@ -544,7 +547,7 @@ class Board:
 
 
 def details(deployment: DeploymentChanged, targets: Iterable[client.Target]) -> Table:
-    """Returns a table with each lifecycle event that has begun."""
+    """Returns a table of a deployment's instances, with each lifecycle event (step) that has begun on them."""
     drawn = _titled(deployment, "instance", "status", "lifecycle event", "result", "took", "message")
     for target in targets:
         drawn.add_row(_name_of(target), _coloured(target.status), "", "", "", output.literal(target.message))

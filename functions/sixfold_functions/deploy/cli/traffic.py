@@ -281,9 +281,9 @@ def create_fleet(
 
 
 def _fleets(known: Catalog) -> dict[str, dict[str, Any]]:
-    """Returns all fleets by name, including those that only an instance names and that have no catalog entry.
+    """Returns all fleets by name. A fleet without a catalog entry is included if an instance refers to it.
 
-    Omits the commands of the fleets, which may hold secrets.
+    Omits the commands that are configured for the fleets, because they may contain secrets.
     """
     from sixfold_functions.deploy import fleet as fleets
 
@@ -305,7 +305,10 @@ def _show_fleet(told: dict[str, Any], *, as_json: bool) -> None:
 
 
 async def _scale(process: Process, known: Catalog, name: str, size: int) -> None:
-    """Starts instances or ends the newest ones. Raises UsageError if Sixfold did not start those that must end."""
+    """Starts instances, or terminates the newest ones, until the fleet `name` has `size` instances.
+
+    Raises UsageError if that would terminate an instance that Sixfold did not start.
+    """
     from sixfold_functions.deploy import catalog
     from sixfold_functions.deploy import fleet as fleets
 

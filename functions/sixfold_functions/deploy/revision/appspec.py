@@ -37,7 +37,7 @@ _UNSUPPORTED = {
 
 
 class FileExists(enum.Enum):
-    """What Install does if a file already exists on the instance and no deployment installed it."""
+    """What a deployment does if a file to install already exists, and no earlier deployment installed that file."""
 
     DISALLOW = "DISALLOW"
     OVERWRITE = "OVERWRITE"
@@ -57,7 +57,7 @@ class FileMapping:
 
 @dataclass(frozen=True)
 class Permission:
-    """Owner, group and mode for the files and folders that Install creates below `object`."""
+    """An AppSpec's rule for the owner, group and mode of installed files and folders below the path in `object`."""
 
     object: str
     pattern: str
@@ -85,7 +85,7 @@ class Script:
 
 @dataclass(frozen=True)
 class AppSpec:
-    """A validated AppSpec."""
+    """A validated AppSpec file of AWS CodeDeploy: the files to install, their permissions, and the scripts to run."""
 
     file: str
     files: tuple[FileMapping, ...] = ()
@@ -95,7 +95,7 @@ class AppSpec:
     hooks: Mapping[str, tuple[Script, ...]] = field(default_factory=dict)
 
     def missing(self, present: frozenset[str]) -> yaml_document.DocumentError | None:
-        """Returns an error for the first source or script that is not in `present`, or None.
+        """Returns an error for the first source file or script of the AppSpec that the revision lacks; otherwise None.
 
         `present` holds the paths of all files and folders of the revision.
         """

@@ -24,7 +24,7 @@ _SPECS_MAX = 8
 
 @dataclass(frozen=True)
 class Contents:
-    """Paths and AppSpec of a revision."""
+    """What a deployment revision contains: the paths of its files, and its parsed AppSpec file."""
 
     paths: frozenset[str]
     """Files, links and folders, relative to the top of the revision."""
@@ -83,7 +83,7 @@ def inspect(path: Path, spec_name: str) -> Contents:
 
 
 def _stripped(name: str, wanted: tuple[str, ...]) -> str | None:
-    """Returns `name`, or `name` without its first folder, if it is in `wanted`; otherwise None."""
+    """Returns the path in `wanted` that equals `name`, or `name` without its first folder; None if there is none."""
     return next((each for each in (name, name.partition("/")[2]) if each in wanted), None)
 
 

@@ -79,10 +79,10 @@ class _Options(msgspec.Struct, frozen=True):
 
 
 async def checked_artifact(process: Process, spec: DeploymentSpec) -> str:
-    """Returns the digest of a deployment's revision: a valid `.tar.gz` in the object store.
+    """Checks that a deployment's revision is a valid `.tar.gz` in the object store, and returns its digest.
 
-    Fetches `spec.location` unless `spec.artifact` is set. Raises CannotBeginError if the revision is missing or invalid,
-    and other errors if a retry may help.
+    First downloads the revision from `spec.location`, unless `spec.artifact` already has its digest. Raises
+    CannotBeginError if the revision is missing or invalid, and other errors if a retry may help.
     """
     try:
         expected = msgspec.json.decode(spec.options or "{}", type=_Options).sha256.lower()
@@ -102,7 +102,10 @@ async def checked_artifact(process: Process, spec: DeploymentSpec) -> str:
 
 
 def environment_of(location: str) -> dict[str, str]:
-    """Returns the variables that tell scripts about an S3 location; empty for other or invalid locations."""
+    """Returns the environment variables that tell deployment scripts where a revision is stored in S3.
+
+    The result is empty if `location` is invalid or not in S3.
+    """
     try:
         s3 = msgspec.json.decode(location or "{}", type=_Location).s3
     except msgspec.DecodeError:
@@ -113,7 +116,10 @@ def environment_of(location: str) -> dict[str, str]:
 
 
 def _open_valid(_process: Process) -> dict[tuple[str, str], None]:
-    """Creates an empty cache for the (artifact digest, AppSpec name) pairs that passed validation, oldest first."""
+    """Creates an empty cache of the (artifact digest, AppSpec name) pairs that passed validation.
+
+    The cache keeps the pairs in order, the oldest first.
+    """
     return {}
 
 
@@ -133,7 +139,11 @@ async def _validate(process: Process, artifact: str, appspec: str) -> None:
 
 
 async def _fetch(process: Process, location: _Location, expected: str) -> str:
-    """Stores the revision at `location` as a `.tar.gz`, and returns its digest."""
+    """Downloads the revision (the files to deploy) from `location`, and stores it as a `.tar.gz`.
+
+    Returns the digest of the stored archive. `expected` is the SHA-256 that the download must have; empty skips this
+    check.
+    """
     s3, github = location.s3, location.github
     if s3 and s3.bucket == OWN_BUCKET and s3.bundle_type == "tgz":
         _compare(s3.key, expected)
@@ -276,7 +286,10 @@ async def _from_github(location: _GitHubLocation, token: str) -> AsyncGenerator[
 
 
 def store_token(data_dir: Path, name: str, token: str) -> None:
-    """Stores a token under `name`, which is OWNER or OWNER/REPOSITORY. Raises UsageError if either is invalid."""
+    """Stores a GitHub access token for downloading revisions. `name` is OWNER or OWNER/REPOSITORY.
+
+    Raises UsageError if the name or the token is invalid.
+    """
     path = _token_path(data_dir, name)
     if not _TOKEN.fullmatch(token.strip()):
         raise UsageError("the token is not valid; expected one line of at most 1024 characters without spaces")

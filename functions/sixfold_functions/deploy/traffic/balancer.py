@@ -62,7 +62,7 @@ class Balancer(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
 
     @property
     def url(self) -> str:
-        """The URL of Sixfold's HAProxy; empty if the user runs HAProxy."""
+        """The URL of the HAProxy that Sixfold runs; empty if the user runs their own HAProxy."""
         return "" if self.socket else f"http://{endpoint(self.host, self.port)}"
 
     def folder(self, data_dir: Path) -> Path:
@@ -83,7 +83,7 @@ class Balancer(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
         return FileLock(self.folder(data_dir) / "lock")
 
     async def read(self, data_dir: Path) -> haproxy.Reading:
-        """Returns HAProxy's servers. Raises HAProxyError."""
+        """Asks HAProxy for the servers of this load balancer, and returns them. Raises HAProxyError."""
         return await haproxy.read(self.socket_in(data_dir), self.backend)
 
 
@@ -98,14 +98,15 @@ def endpoint(address: str, port: int) -> str:
 
 
 def check_of(name: str) -> TrafficChangeRequested:
-    """Creates the event that requests a check: is the HAProxy of load balancer `name` in the wanted state?"""
+    """Creates the event that requests a check of whether the load balancer `name` (HAProxy) is in the wanted state."""
     return TrafficChangeRequested(balancer=name, instance="", action="check")
 
 
 def requests_after(change: DeployCatalogChanged, known: catalog.Catalog) -> list[TrafficChangeRequested]:
-    """Returns the requests to load balancers that must follow a change of the deployment catalog.
+    """Returns the requests to send to load balancers after the deployment catalog has changed.
 
-    A deleted instance is removed from all load balancers. A changed load balancer is checked.
+    If an instance was deleted, each load balancer is asked to remove it. If a load balancer was changed, a check of
+    that load balancer is requested.
     """
     kind, _, name = change.entry.partition("/")
     if kind == "instance" and not change.document:
@@ -114,13 +115,13 @@ def requests_after(change: DeployCatalogChanged, known: catalog.Catalog) -> list
 
 
 async def publish(process: Process, *requests: TrafficChangeRequested) -> None:
-    """Sends requests to `deploy.traffic`."""
+    """Publishes requests to change which instances get traffic from a load balancer."""
     if requests:
         await Publisher(process.require_bus(), source="/deploy/traffic", clock=process.clock).publish(*requests)
 
 
 async def withdraw(process: Process, instances: Sequence[str]) -> None:
-    """Takes instances out of all load balancers. Returns when they have no requests, or after the drain limits."""
+    """Takes instances out of all load balancers. Waits until their requests have ended or the drain time is over."""
 
     async def leave(balancer: Balancer) -> None:
         requests = [

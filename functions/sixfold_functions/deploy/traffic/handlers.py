@@ -97,7 +97,10 @@ async def _check(
 
 
 async def _ask_instances(balancer: Balancer, pool: Pool, known: catalog.Catalog, clock: clocks.Clock) -> Facts:
-    """Looks up the address of each instance with a traffic change. Checks the health of those waiting for traffic."""
+    """Looks up the address of each instance that the load balancer is adding, blocking or removing.
+
+    Also checks the health of the instances that wait to get traffic.
+    """
     addresses, unhealthy = dict[str, str](), dict[str, str]()
     turns = asyncio.Semaphore(PROBES_MAX)
 
@@ -115,7 +118,7 @@ async def _ask_instances(balancer: Balancer, pool: Pool, known: catalog.Catalog,
 
 
 async def _probe(address: str, balancer: Balancer) -> str:
-    """Runs the health check of an instance. Returns its status code or the error; empty if it is healthy."""
+    """Runs an instance's HTTP health check. Returns "" if it is healthy, else the status code or the error."""
     try:
         async with asyncio.timeout(haproxy.CHECK_S):
             reader, writer = await asyncio.open_connection(address, balancer.instance_port)

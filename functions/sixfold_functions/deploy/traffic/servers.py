@@ -56,7 +56,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Change(msgspec.Struct, frozen=True, kw_only=True):
-    """A traffic change that is in progress."""
+    """A change in progress at a load balancer: an instance is allowed to get traffic, is blocked, or is removed."""
 
     request: TrafficChangeRequested
     started_at_ms: int
@@ -111,9 +111,9 @@ class Facts(NamedTuple):
 
 
 def request(pool: Pool, wanted: TrafficChangeRequested, now_ms: int) -> tuple[Pool, list[DeploymentStepReported]]:
-    """Records a requested traffic change in `pool`. Returns the new state, and the reports on failed changes.
+    """Records the traffic change `wanted` in `pool`. Returns the new pool, and a report for each change that failed.
 
-    A change fails here if its instance name is invalid, or if the new change replaces it.
+    The new change fails if its instance name is invalid. An unfinished older change fails if the new one replaces it.
     """
     name, change = wanted.instance, Change(request=wanted, started_at_ms=now_ms)
     if not NAME.fullmatch(name):
@@ -130,7 +130,10 @@ def request(pool: Pool, wanted: TrafficChangeRequested, now_ms: int) -> tuple[Po
 
 
 def report(change: Change, now_ms: int, status: str, message: str) -> list[DeploymentStepReported]:
-    """Returns the event that tells a deployment how a traffic change ended; an empty list if no deployment waits."""
+    """Returns a list with the event that tells a deployment how a change at the load balancer ended.
+
+    The list is empty if no deployment waits for the change.
+    """
     asked = change.request
     if asked.action not in _EVENTS or not asked.command_id:
         return []
@@ -252,9 +255,10 @@ def _drain(name: str, server: Server, change: Change, facts: Facts, refusal: str
 
 
 def commands(pool: Pool, backend: str, live: Mapping[str, Status]) -> list[str]:
-    """Returns the commands that bring HAProxy closer to the wanted state; none if it is already in that state.
+    """Returns the commands that bring HAProxy's servers from their current state `live` closer to the state in `pool`.
 
-    Commands that disable a server come last, so that these changes never leave the backend without servers.
+    The list is empty if nothing must change. Commands that disable a server come last, so that these changes never
+    leave the backend without servers.
     """
     found = [
         command

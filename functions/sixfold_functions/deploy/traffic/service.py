@@ -38,7 +38,10 @@ _PR_SET_PDEATHSIG = 1
 
 
 async def current(bus: Bus, registry: TypeRegistry) -> list[dict[str, str]]:
-    """Returns the options of the `deploy.balancer` processes that must run: one per HAProxy that Sixfold manages."""
+    """Lists the `deploy.balancer` processes that must run, one for each HAProxy that Sixfold manages.
+
+    Each item has the command-line options of one process.
+    """
     known = await catalog.snapshot(bus, registry)
     return [{"name": name} for name, each in known.all("balancer").items() if not each.get("socket")]
 
@@ -66,7 +69,7 @@ def listen(host: str, port: int) -> socket.socket:
 
 
 async def run(process: Process) -> None:
-    """Runs the HAProxy of the load balancer `--name` until the process is stopped."""
+    """Runs HAProxy for the load balancer that the option `--name` selects, until this process is stopped."""
     name = process.options.get("name", "")
     balancer = balancers.balancers(await catalog.read(process)).get(name)
     if balancer is None or balancer.socket:

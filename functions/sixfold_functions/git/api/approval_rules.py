@@ -30,7 +30,7 @@ _TEMPLATE_NAME = re.compile(r"[\w.-]{1,100}", re.ASCII)
 
 
 def _content(request: Request, member: str, subject: str, before: Document | None = None) -> str:
-    """Validates and returns the rule text in the parameter `member`.
+    """Validates and returns the text of an approval rule. `member` names the request parameter that has the text.
 
     `before` is the rule or template that the text replaces.
     """
@@ -134,7 +134,7 @@ async def _evaluate(request: Request) -> Result:
 
 
 async def _rule(request: Request) -> tuple[PullRequest, Document | None]:
-    """Returns the call's open pull request, and its rule named `approvalRuleName` (None if it has no such rule)."""
+    """Returns the open pull request and the approval rule that `request` names. The rule is None if it is missing."""
     _, pull = await current(request)
     require_open(pull)
     name = request.given["approvalRuleName"]

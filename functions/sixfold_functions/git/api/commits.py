@@ -1,4 +1,4 @@
-"""Commits: reads them with their files, folders, differences and history, and checks the parts of a new one."""
+"""API operations that read commits, files, folders, differences and history. Also validates input for new commits."""
 
 from __future__ import annotations
 
@@ -284,7 +284,7 @@ def authorship(request: Request, default_message: str) -> Authorship:
 
 
 def new_blob(objects: ObjectDatabase, content: bytes) -> str:
-    """Adds the content of a file and returns its id. Raises AwsError if it is too large."""
+    """Stores a file's `content` as a git blob and returns the blob's id. Raises AwsError if the file is too large."""
     if len(content) > FILE_BYTES_MAX:
         raise AwsError(
             "FileContentSizeLimitExceededException",

@@ -79,7 +79,7 @@ def _outdated() -> AwsError:
 
 
 def _entry(given: Mapping[str, Any], oid: str, previous: Entry | None) -> Entry:
-    """Returns the tree entry of a file. Without `fileMode`, the file keeps its previous mode."""
+    """Returns the git tree entry of a file. If `given` has no field `fileMode`, the file keeps its previous mode."""
     kept = previous.mode if previous and previous.mode in MODE_NAMES else FILE
     return Entry(MODES.get(given.get("fileMode", ""), kept), oid)
 

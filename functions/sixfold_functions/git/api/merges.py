@@ -57,10 +57,11 @@ class Merged(NamedTuple):
 async def merged_commit(
     request: Request, repository: Repository, option: str, destination: str, source: str, message: str
 ) -> Merged:
-    """Merges the commit specifier `source` into `destination`, with the call's author, strategy and resolutions.
+    """Merges the commit `source` into the commit `destination`, and returns the result. Raises AwsError.
 
-    `message` is the default commit message. If the destination already contains the source, the result is the
-    destination's commit. Raises AwsError.
+    `source` and `destination` are commit specifiers, such as branch names. The API request gives the author, says how
+    to resolve conflicts, and may replace the default commit message `message`. If the destination already contains the
+    source, the result is the destination's commit.
     """
     authorship = commits.authorship(request, message)
 
@@ -104,9 +105,9 @@ def _settings(request: Request) -> tuple[str, str]:
 
 
 def _resolve(request: Request, objects: ObjectDatabase, result: Merge) -> None:
-    """Resolves merge conflicts: first with the call's `conflictResolution`, then the rest with the call's strategy.
+    """Resolves the conflicts in the merge `result`, as the API request asks. Raises AwsError if a conflict remains.
 
-    Raises AwsError if a conflict remains.
+    The request's field `conflictResolution` is applied first. Its resolution strategy decides the other conflicts.
     """
     resolution, keep_folder = request.given.get("conflictResolution", {}), request.given.get("keepEmptyFolders", False)
     replaced, deleted, modes = (
@@ -178,7 +179,10 @@ def _merge_branches(option: str) -> Operation:
 
 
 def _target_tip(repository: Repository, target: str, *, is_named: bool) -> str:
-    """Returns the newest commit of `target`, the branch to merge into. Raises AwsError if it is not a branch."""
+    """Returns the newest commit of `target`, the branch to merge into. Raises AwsError if `target` is not a branch.
+
+    `is_named` says whether the request has the parameter `targetBranch`.
+    """
     if not is_named and OID.fullmatch(target):
         raise AwsError("BranchNameRequiredException", "The destination is a commit id; name a targetBranch")
     is_tag = target.startswith("refs/tags/")
@@ -239,9 +243,10 @@ async def _get_commit(request: Request) -> Result:
 
 
 def _analysis(describe: Callable[[Request, ObjectDatabase, Merge], Result]) -> Operation:
-    """Returns an operation that tries a merge and stores nothing.
+    """Builds the handler of an API operation that tries a merge and stores nothing.
 
-    Its response has the result of `describe` and the ids of the base, the destination and the source.
+    The handler's response has the fields that `describe` returns, and the commit ids of the merge base, the destination
+    and the source.
     """
 
     async def operation(request: Request) -> Result:

@@ -44,10 +44,11 @@ def actor_of(request: Request) -> Actor:
 
 
 async def owner_of(request: Request, entry: Document | None, what: str, *, ref: str = "") -> Repository | None:
-    """Checks the caller's permission for the repository to which `entry` belongs, and returns that repository.
+    """Checks the caller's permission for the repository of a pull request or comment, and returns that repository.
 
-    Returns None if the entry or the repository is missing. The error for a denied call reveals neither whether the
-    entry exists nor the name of its repository.
+    `entry` is the stored pull request or comment, and `what` names it in errors. Returns None if the entry or the
+    repository is missing. The error for a denied call reveals neither whether the entry exists nor the name of its
+    repository.
     """
     name = "*"
     if entry is not None:
@@ -60,7 +61,10 @@ async def owner_of(request: Request, entry: Document | None, what: str, *, ref: 
 
 
 async def current(request: Request, *, is_merge: bool = False) -> tuple[Repository, PullRequest]:
-    """Checks the permission, and returns the call's pull request, updated to its current refs. Raises AwsError."""
+    """Returns the repository and the pull request that an API request names, after checking the caller's permission.
+
+    The pull request is first updated to the current commits of its branches. Raises AwsError.
+    """
     number = request.given["pullRequestId"]
     if not _NUMBER.fullmatch(number):
         problem = "not valid" if number else "empty or null and therefore not valid"
@@ -114,10 +118,10 @@ async def save(request: Request, pull: PullRequest, *more: Change, **noted: str)
 
 
 def retried(request: Request, entries: Iterable[Document]) -> tuple[Document | None, str]:
-    """Detects a repeated call by its `clientRequestToken`.
+    """Detects whether `request` repeats an earlier API call, by its parameter `clientRequestToken`.
 
-    Returns the entry that an earlier call with this token created (or None), and a hash of this call. Store the hash
-    in the field `attempt` of a new entry.
+    Returns a pair: the item of `entries` that the earlier call created (or None), and a hash of this call. If the
+    caller creates a new item, it must store the hash in the item's field `attempt`.
     """
     token = request.given.get("clientRequestToken", str(uuid.uuid4()))
     if not 1 <= len(token) <= 256:

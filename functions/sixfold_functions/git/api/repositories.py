@@ -1,4 +1,4 @@
-"""Operations on repositories, their tags and their triggers."""
+"""AWS CodeCommit API operations on repositories, their resource tags and their triggers."""
 
 from __future__ import annotations
 

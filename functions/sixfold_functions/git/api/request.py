@@ -64,7 +64,7 @@ class Repository(NamedTuple):
 class Request(iam.ApiCall):
     """One call of CodeCommit's API, with access to the repositories and the permission checks.
 
-    An operation must check the permission with `repository` or `allow` before it reveals anything.
+    An operation must check the permission with the method `repository` or `allow` before it reveals anything.
     """
 
     def __init__(self, shared: Shared, call: Call, known: Catalog) -> None:
@@ -99,7 +99,7 @@ class Request(iam.ApiCall):
             return None
 
     async def allow_repository(self, name: str, *, action: str = "", ref: str = "") -> Repository | None:
-        """Checks the caller's permission for the repository `name`, and for changing `ref` if that is given.
+        """Checks that the caller may do `action` on the repository `name` and, if `ref` is given, on that git ref.
 
         Returns the repository, or None if it does not exist.
         """
@@ -109,9 +109,9 @@ class Request(iam.ApiCall):
         return found
 
     async def repository(self, name: str = "", *, action: str = "", ref: str = "") -> Repository:
-        """Checks the permission for a repository and returns it. Raises AwsError if it does not exist.
+        """Returns the repository `name`, after checking the caller's permission for it.
 
-        `name` defaults to the call's parameter `repositoryName`.
+        `name` defaults to the call's parameter `repositoryName`. Raises AwsError if the repository does not exist.
         """
         name = name or self.given["repositoryName"]
         found = await self.allow_repository(name, action=action, ref=ref)
@@ -141,7 +141,10 @@ class Request(iam.ApiCall):
     # Changes. The audit record is written first, so every change has one.
 
     async def commit(self, *changes: catalog.Change, **noted: str) -> None:
-        """Records the call and the details `noted` in the audit trail, then stores `changes` in the catalog."""
+        """Records this API call in the audit trail, and then stores `changes` in the catalog.
+
+        The keyword arguments are added to the audit record as details.
+        """
         await self.record(noted=noted)
         await catalog.STORE.write(self.process, *changes)
 
@@ -168,10 +171,11 @@ class Request(iam.ApiCall):
         change: protection.Change | None = None,
         moved: AwsError | None = None,
     ) -> None:
-        """Records the call, then moves a ref from `old` to `new` with `refs.update`. An empty id means no ref.
+        """Records this API call in the audit trail, then moves `ref` from commit `old` to commit `new`.
 
-        If the ref is not at `old`, raises `moved` (default: ConcurrentReferenceUpdateException). Raises RefusedError,
-        which the caller gets as AccessDeniedException, if the ref is protected or the repository archived.
+        An empty id means that the ref does not exist. If the ref is not at `old`, raises the error `moved` (default:
+        ConcurrentReferenceUpdateException). Raises RefusedError, which the client gets as AccessDeniedException, if the
+        ref is protected or the repository is archived.
         """
         try:
             await refs.update(
@@ -206,7 +210,10 @@ class Request(iam.ApiCall):
         return super().page(member, items, size=size, cursor=cursor, code=code)
 
     def page_size(self, member: str, limit: int, code: str = "InvalidMaxResultsException") -> int:
-        """Returns the page size in `member` (default: `limit`). Raises AwsError with `code` if it is out of range."""
+        """Returns the page size that the request asks for in its parameter `member`; the default is `limit`.
+
+        Raises AwsError with `code` unless the size is from 1 to `limit`.
+        """
         size: int = self.given.get(member, limit)
         if not 1 <= size <= limit:
             raise AwsError(code, f"{member} is {size}; expected 1 to {limit}")
@@ -251,7 +258,10 @@ def branch_ref(name: str, code: str = "InvalidBranchNameException") -> str:
 
 
 def path_of(text: str, *, may_be_root: bool = False) -> str:
-    """Returns a path without slashes at its ends; empty for the root. Raises AwsError for an invalid one."""
+    """Returns the file path `text` without slashes at its ends. Raises AwsError if the path is invalid.
+
+    The repository's root folder is valid only if `may_be_root` is True. Its path is the empty string.
+    """
     path = text.strip("/")
     if may_be_root and path in ("", "."):
         return ""

@@ -78,7 +78,7 @@ _CHECKED_LATER = frozenset({"approvalRuleContent", "branchName", "defaultBranchN
 
 
 def register(gateway: Gateway) -> None:
-    """Adds the API to a gateway. Nothing is loaded or read before the first request."""
+    """Adds the API of AWS CodeCommit to a gateway. Nothing is loaded or read before the first request."""
     shared = Shared(gateway)
 
     async def answer(call: Call) -> Result:
@@ -128,7 +128,10 @@ async def _run(request: Request, model: OperationModel) -> Result:
 
 
 def _declared(model: OperationModel, *codes: str) -> str:
-    """Returns the first of `codes` that AWS declares for the operation, with the suffix `Exception`; empty if none."""
+    """Returns the first of the error `codes` that AWS declares for the operation `model`; empty if there is none.
+
+    The suffix `Exception` is added to each code, also in the result.
+    """
     known = {each.name for each in model.error_shapes}
     return next((f"{code}Exception" for code in codes if f"{code}Exception" in known), "")
 
@@ -140,7 +143,10 @@ def _refusal(model: OperationModel, member: str, message: str, *forms: str) -> A
 
 
 def _validate(model: OperationModel, shape: Shape, value: Any, member: str) -> None:
-    """Raises AwsError with CodeCommit's own code for the first member that is missing or violates the model."""
+    """Validates the request parameter `value` against `shape`, its type in the model of CodeCommit's API.
+
+    Raises AwsError, with CodeCommit's error code, for the first field that is missing or invalid.
+    """
     if isinstance(shape, StructureShape):
         for name in (*shape.required_members, *_ALSO_REQUIRED.get(model.name, ())):
             if value.get(name) is None:

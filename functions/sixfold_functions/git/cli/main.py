@@ -255,7 +255,7 @@ def setup(
 
 
 def _configure(where: list[str], changes: list[list[str]]) -> None:
-    """Runs `git config` for each change. `where` is `-C FOLDER` or `--global`."""
+    """Runs `git config` for each change. The argument `where` selects the configuration: `-C FOLDER` or `--global`."""
     for change in changes:
         words = ["git", "config", *where, *change] if where == ["--global"] else ["git", *where, "config", *change]
         done = subprocess.run(words, capture_output=True, text=True, check=False)

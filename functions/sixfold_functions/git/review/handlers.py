@@ -29,7 +29,7 @@ async def _follow(process: Process, push: GitPushed) -> None:
     repositories = client.GitRepositories(process.data_dir)
 
     async def followed(known: catalog.Catalog, number: str) -> PullRequest | None:
-        """Updates a pull request from its branches. Returns it if the update added an event, otherwise None."""
+        """Updates a pull request from its branches. Returns the pull request if this caused a new event, else None."""
         if (document := known.all(pull_requests.KIND).get(number)) is None:
             return None
         pull = pull_requests.load(document, push.repository)

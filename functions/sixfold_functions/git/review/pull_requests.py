@@ -59,7 +59,8 @@ class Merged(msgspec.Struct, frozen=True):
 class PullRequest(msgspec.Struct, kw_only=True, rename="camel", dict=True):
     """A pull request, as an in-memory copy of its stored entry in the catalog.
 
-    Its methods change it and add events. `changes` returns what must be stored.
+    Its methods change only this copy, and add events to the pull request's history. The method `changes` returns the
+    catalog entries that the caller must store.
     """
 
     id: str
@@ -117,7 +118,7 @@ class PullRequest(msgspec.Struct, kw_only=True, rename="camel", dict=True):
     def note(self, kind: str, member: str, actor: Actor, now_s: float, **metadata: Any) -> None:
         """Adds an event to the history of the pull request, in the format of CodeCommit's API.
 
-        Its type is `PULL_REQUEST_<kind>`. `metadata` goes into its field `<member>EventMetadata`.
+        The event's type is `PULL_REQUEST_<kind>`. `metadata` is stored in the event's field `<member>EventMetadata`.
         """
         self.events_count += 1
         self.active_s = now_s
@@ -166,7 +167,10 @@ class PullRequest(msgspec.Struct, kw_only=True, rename="camel", dict=True):
         self.note(f"APPROVAL_RULE_{change}", "approvalRule", actor, now_s, **metadata)
 
     def changes(self) -> list[Change]:
-        """Returns the catalog entries to write for the pull request and its new events. Clears `new_events`."""
+        """Returns the entries to store for this pull request: one for each of its new events, and one for itself.
+
+        Also empties the list of new events (the field `new_events`).
+        """
         events, self.new_events = self.new_events, []
         return [
             *((EVENT_KIND, f"{self.id}/{each['number'] % EVENTS_MAX}", each) for each in events),
@@ -188,7 +192,10 @@ def load(document: Document, repository: str = "") -> PullRequest:
 
 
 def current_name(repositories: client.GitRepositories, entry: Document) -> str:
-    """Returns the name of the repository that a catalog entry belongs to; empty if it was deleted."""
+    """Returns the current name of the repository that the catalog `entry` refers to.
+
+    Returns an empty string if the repository was deleted.
+    """
 
     def is_it(name: str) -> bool:
         try:
@@ -253,9 +260,9 @@ async def follow(repositories: client.GitRepositories, pull: PullRequest, now_s:
 def _compare(
     repositories: client.GitRepositories, pull: PullRequest, source: str, destination: str
 ) -> tuple[str, Merged | None]:
-    """Finds the merge base of two commits, and whether the pull request is already merged into `destination`.
+    """Compares the commits `source` and `destination` to find out whether the pull request is already merged.
 
-    Returns the merge base, and the details of the merge or None.
+    Returns their merge base and the details of the merge. The details are None if the pull request is not merged.
     """
     if pull.merging and pull.merging.commit == destination:  # the usual case during a merge
         return pull.merge_base, pull.merging

@@ -70,7 +70,10 @@ class _Call:
         return self.repositories.id_of(self.name)
 
     async def body(self, shape: type[T], example: str) -> T:
-        """Returns the decoded body. Raises Problem."""
+        """Decodes the request's JSON body as the type `shape`.
+
+        If the body is invalid, raises Problem (HTTP 422) with a message that shows `example`.
+        """
         try:
             return msgspec.json.decode(await self.request.body(), type=shape)
         except (msgspec.DecodeError, UnicodeError) as error:
@@ -231,7 +234,7 @@ _ROUTES: tuple[tuple[str, str, str, _Handler], ...] = (
 
 
 def routes(gateway: Gateway) -> list[Route]:
-    """Returns the routes. Changes, and calls that are denied, are recorded in the audit trail."""
+    """Returns the HTTP routes for code review. The audit trail records each change and each denied call."""
     recorder = iam.Recorder(gateway.process, SOURCE)
 
     def route(method: str, path: str, operation: str, handler: _Handler) -> Route:

@@ -56,7 +56,7 @@ def problems(data_dir: Path) -> Iterator[Problem]:
 
 
 def plain_environment(**extra: str) -> dict[str, str]:
-    """Returns an environment without user and system configuration, prompts and credentials."""
+    """Returns environment variables that make git run without user or system configuration, prompts and credentials."""
     passed = {name: os.environ[name] for name in _PASSED_ON if name in os.environ}
     fixed = {
         "HOME": os.devnull,
@@ -150,9 +150,9 @@ _COMPLAINT_BYTES_MAX = 2000
 class GitProcess:
     """A git process in its own process group, with its pipes.
 
-    It does not use asyncio's subprocesses, for two reasons. uvloop starts a process for each folder in PATH until it
-    finds git, which doubles the cost of a short command. It also uses sockets instead of pipes, so `widen_output` would
-    not work.
+    This class does not use asyncio's subprocesses, for two reasons. uvloop starts a process for each folder in PATH
+    until it finds git, which doubles the cost of a short command. uvloop also uses sockets instead of pipes, so the
+    method `widen_output` could not enlarge the output pipe.
     """
 
     def __init__(self, child: subprocess.Popen[bytes]) -> None:
@@ -236,7 +236,7 @@ class GitProcess:
         return os.read(pipe.fileno(), CHUNK_BYTES)
 
     async def write(self, data: bytes) -> None:
-        """Writes all of `data` to git's input. Raises BrokenPipeError if it has stopped reading."""
+        """Writes all of `data` to git's input. Raises BrokenPipeError if git has stopped reading."""
         assert self._child.stdin is not None
         rest = memoryview(data)
         while rest:
@@ -261,7 +261,7 @@ class GitProcess:
 async def git(
     *arguments: str, extra: dict[str, str] | None = None, timeout_s: float = GIT_TIMEOUT_S, stdin: bytes = b""
 ) -> str:
-    """Same as `git_bytes`, but returns text."""
+    """Runs a git command and returns its output as text. Otherwise the same as the function `git_bytes`."""
     return (await git_bytes(*arguments, extra=extra, timeout_s=timeout_s, stdin=stdin)).decode(errors="replace")
 
 

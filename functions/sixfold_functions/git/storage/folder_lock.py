@@ -15,7 +15,7 @@ _POLL_S = 0.01
 
 @contextlib.asynccontextmanager
 async def held(folder: Path, *, exclusive: bool, timeout_s: float) -> AsyncIterator[bool]:
-    """Tries to lock `folder` for the `async with` block. Yields False after the timeout, or if it does not exist."""
+    """Tries to lock `folder` for the `async with` block. Yields False on timeout, or if the folder is missing."""
     clock = clocks.SystemClock()
     deadline_s = clock.monotonic() + timeout_s
     descriptor = None

@@ -44,9 +44,10 @@ class ObjectReader:
         return self.read(oid, OBJECT_BYTES_MAX)
 
     def read(self, oid: ObjectID, bytes_max: int) -> ShaFile:
-        """Returns an object, or raises KeyError (not found) or TooLargeError (before its content is read).
+        """Returns the git object with the id `oid`. Raises KeyError if it does not exist.
 
-        After TooLargeError, this reader cannot be used any longer.
+        Raises TooLargeError, without reading the content, if the object exceeds `bytes_max`. This reader cannot be used
+        after that error.
         """
         if not OID.fullmatch(oid.decode("latin-1")):  # git would evaluate it as a revision expression
             raise KeyError(oid)

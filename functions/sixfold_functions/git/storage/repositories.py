@@ -176,7 +176,7 @@ class GitRepositories:
             shutil.rmtree(path, ignore_errors=True)
 
     def default_branch(self, name: str) -> str:
-        """Returns the short name of the branch that a clone checks out. In an empty repository, it does not exist yet."""
+        """Returns the short name of the branch that a clone checks out, even if that branch does not exist yet."""
         return (self.path(name) / "HEAD").read_text(errors="replace").strip().removeprefix(f"ref: {_HEADS}")
 
     async def set_default_branch(self, name: str, branch: str) -> None:
@@ -205,7 +205,8 @@ class GitRepositories:
     async def changed_paths(self, name: str, old: str, new: str) -> list[str] | None:
         """Returns the paths of the files that differ between two commits; None if there are too many.
 
-        Both are commit ids, or zeros for "no files". A renamed file has both paths. Raises GitCommandError.
+        `old` and `new` are commit ids; an id of only zeros stands for a commit without files. A renamed file is listed
+        with its old and its new path. Raises GitCommandError.
         """
         trees = [_EMPTY_TREE if each == reflog.NO_COMMIT else _commit_id(each) for each in (old, new)]
         words = ("diff-tree", "-r", "-z", "--name-only", "--no-renames", *trees)
@@ -216,7 +217,10 @@ class GitRepositories:
         return listed.decode(errors="replace").split("\0")[:-1]
 
     async def run(self, name: str, *arguments: str, stdin: bytes = b"", bytes_max: int | None = None) -> bytes:
-        """Runs a git command in a repository, with the server's settings. See `git_bytes`."""
+        """Runs a git command in the repository `name`, with the server's settings, and returns its output.
+
+        Raises GitCommandError, and TooLargeError if the output is larger than `bytes_max`.
+        """
         path = self.path(name)
         environment = command.serving_environment(path, self.settings)
         words = ("--no-replace-objects", f"--git-dir={path}", *arguments)
@@ -263,7 +267,7 @@ class GitRepositories:
 
     @contextlib.contextmanager
     def _opened(self, name: str) -> Iterator[ObjectReader]:
-        """Opens the objects of a repository. Use them from one thread only."""
+        """Yields a reader for the git objects of the repository `name`. Use the reader from one thread only."""
         path = self.path(name)
         with ObjectReader.opened(path, command.serving_environment(path, self.settings)) as objects:
             yield objects
@@ -337,7 +341,7 @@ def is_ref_name(ref: str) -> bool:
 
 
 def read_refs(path: Path, refs: Iterable[str]) -> dict[str, str]:
-    """Returns the ids of those of `refs` that exist in the repository at `path`. Starts no process."""
+    """Maps each ref in `refs` to its object id in the repository at `path`, without running git. Omits missing refs."""
     container = DiskRefsContainer(os.fsencode(path))
     found = {}
     for ref in filter(is_ref_name, refs):

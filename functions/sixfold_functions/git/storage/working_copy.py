@@ -64,7 +64,7 @@ class _Contents:
 
 
 class Checkout:
-    """Creates one working copy. Its limits apply to the copy and all its submodules together."""
+    """Creates one working copy of a repository. The limits count the copy and all its submodules together."""
 
     def __init__(
         self,
@@ -87,7 +87,7 @@ class Checkout:
         self._submodules_left = SUBMODULES_MAX
 
     async def create(self, name: str, commit: str, target: Path, depth: int = 0) -> list[str]:
-        """Checks a commit out. Returns the paths of the submodules that stay empty."""
+        """Checks out `commit` of the repository `name` into `target`. Returns the paths of submodules left empty."""
         source = self._path_of(name)
         contents = await asyncio.to_thread(self._measure, source, commit)
         await self._clone(source, commit, target)
@@ -190,7 +190,10 @@ class Checkout:
 
 
 def repository_of(url: str, parent: str, own_urls: Sequence[str]) -> str | None:
-    """Returns the name of the repository that a submodule of `parent` refers to, if it is on this server."""
+    """Returns the name of the repository that a submodule's `url` refers to; None if it is not on this server.
+
+    `parent` is the repository that contains the submodule. `own_urls` are the URLs of this server.
+    """
     if url.startswith(("./", "../")):
         path = posixpath.normpath(f"/git/{parent}/{url}")
     else:

@@ -35,7 +35,7 @@ class Pointer(msgspec.Struct, frozen=True):
 
 
 class Batch(msgspec.Struct, frozen=True):
-    """Body of a request to the batch API."""
+    """Body of a request to the batch API of Git LFS: the objects that a client wants to upload or download."""
 
     operation: Literal["upload", "download"]
     objects: list[Pointer]

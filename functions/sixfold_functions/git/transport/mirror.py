@@ -32,7 +32,7 @@ class Remote:
     password: str = field(repr=False)
 
     async def run(self, *words: str, settings: Mapping[str, str] | None = None, stdin: bytes = b"") -> str:
-        """Runs a git command that talks to the server. The password is in its environment, not in its arguments."""
+        """Runs a git command that talks to the server. Passes the password in the environment, not as an argument."""
         basic = base64.b64encode(f"{self.user}:{self.password}".encode()).decode()
         own = {
             "http.extraHeader": f"Authorization: Basic {basic}",
@@ -105,7 +105,10 @@ class Mirror:
         await packing.repack_if_needed(path, repositories.settings)
 
     async def fetch(self, refs: Collection[str], commits: Collection[str]) -> dict[str, str]:
-        """Fetches `commits` and the commits of the remote's `refs`, but moves no ref. Returns the ids of those refs."""
+        """Fetches `commits`, and the commits to which `refs` point in the remote repository. Changes no local ref.
+
+        Returns the remote's object id for each of `refs` that exists there.
+        """
         found = {ref: value for ref, value in (await self._remote.refs()).items() if ref in refs}
         async with self._repositories.writing(self._name):
             await self._fetch([*found.values(), *commits])
@@ -134,7 +137,7 @@ class Mirror:
             await self._set({f"{reflog.SERVER_REFS.rstrip('/')}/{name}": commit}, "", ())
 
     async def _fetch(self, ids: Collection[str]) -> None:
-        """Fetches objects with all that they refer to. Git checks them as it checks those of a push."""
+        """Fetches the git objects `ids` and all objects that they refer to. Git checks them like pushed objects."""
         if not ids:
             return
         path = self._repositories.path(self._name)

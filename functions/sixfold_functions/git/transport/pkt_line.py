@@ -135,7 +135,10 @@ class ReportBuffer:
         self._bytes_left = bytes_max
 
     def feed(self, data: bytes) -> bytes:
-        """Takes output of git. Returns the part to send to the client now."""
+        """Takes git's output during a push, and returns the part that may be sent to the client now.
+
+        Git's report of the result is held back.
+        """
         if not self.side_band:
             self._hold(data)
             return b""

@@ -72,7 +72,7 @@ class Child:
     async def of(
         cls, program: Program, repository: Path, *options: str, environment: Mapping[str, str], idle_timeout_s: float
     ) -> AsyncIterator[Child]:
-        """Starts the process. At the end of the `with` block, ends its process group."""
+        """Runs the git program `program` on `repository` during a `with` block. Ends its process group afterwards."""
         # Errors for the client are sent on a side band; stderr goes to the gateway's log.
         async with GitProcess.started(
             [program.removeprefix("git-"), *options, str(repository)], environment
@@ -364,10 +364,10 @@ class GitService:
         await self._publish_and_answer(exchange, refs, report)
 
     async def _publish_and_answer(self, exchange: Exchange, refs: list[str], report: pkt_line.ReportBuffer) -> None:
-        """Publishes the events of a push, and sends git's report as soon as they are durable.
+        """Publishes the events of a push, and sends git's report to the client as soon as the events are durable.
 
-        A separate task sends the report. So the client does not wait until `published.json` is written, and the next
-        push does not wait for this client.
+        A separate task sends the report. So the client does not wait while the server notes on disk what it published,
+        and the next push does not wait for this client.
         """
         answering: list[asyncio.Task[None]] = []
 

@@ -177,7 +177,7 @@ class Answer:
         self.begun = False
 
     async def write(self, data: bytes) -> None:
-        """Sends data. Returns when the connection accepts more."""
+        """Sends `data` as part of the HTTP response body. Returns when the connection is ready for more."""
         if not self.begun:
             await self._head(200, self._content_type)
         if data:

@@ -58,7 +58,7 @@ class SshServer:
     async def start(
         cls, process: Process, service: GitService, gateway_url: str, address: tuple[str, int]
     ) -> SshServer:
-        """Creates the host key if there is none, and listens. Raises UsageError."""
+        """Starts the SSH server on `address`. Creates the host key first if there is none. Raises UsageError."""
         server = cls(process, service, gateway_url)
         host_key = await asyncio.to_thread(_host_key, process)
         asyncssh.set_log_level("WARNING")

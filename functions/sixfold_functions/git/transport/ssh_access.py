@@ -58,7 +58,7 @@ async def owner_of(process: Process, key_id: str) -> Principal | None:
 class LfsTokens:
     """Issues and verifies the tokens with which SSH users call the Git LFS API over HTTP.
 
-    A client sends its token as a password. The gateway checks it with the method `principal` (see `gateway.passwords`).
+    A client sends its token as a password. The gateway verifies it by calling this class's method `principal`.
     """
 
     def __init__(self, process: Process) -> None:
@@ -70,7 +70,10 @@ class LfsTokens:
         return "Basic " + base64.b64encode(f"{_USER}{key_id}:{token}".encode()).decode()
 
     async def principal(self, user: str, password: str, scope: Scope, _: Signer) -> Principal | None:
-        """Returns the user who got the LFS token `password` over SSH; None if the token is invalid or has expired."""
+        """Checks a Git LFS token, given as `password`. Returns the user to whom it was issued over SSH.
+
+        Returns None if the token is invalid or has expired.
+        """
         if not user.startswith(_USER) or not host_key_file(self._process.data_dir).exists():
             return None
         key_id, token, place = user.removeprefix(_USER), _TOKEN.fullmatch(password), _LFS_PATH.fullmatch(scope["path"])

@@ -69,9 +69,9 @@ class SshListener:
             self._owner.release()
 
     async def describe(self) -> dict[str, str] | None:
-        """Returns the server's `url` and its public `host_key`, once it listens; None if no user has a key.
+        """Returns the URL and the public host key of the SSH server, once it listens; None if no user has an SSH key.
 
-        Raises SixfoldError if it cannot start.
+        Raises SixfoldError if the server cannot start.
         """
         directory = await (await self._process.resources.get(iam.open_directory)).current()
         await self._start_for_keys(directory)

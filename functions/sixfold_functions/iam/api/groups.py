@@ -71,7 +71,7 @@ def update(ask: OperationRequest) -> OperationResult:
 
 
 def renamed(ask: OperationRequest) -> list[str]:
-    """Returns the group's ARN after UpdateGroup. The caller must be allowed to update this ARN as well."""
+    """Returns the ARN that the group will have after UpdateGroup. The caller needs permission for this ARN as well."""
     old = operation.group_of(ask).event
     return [group_arn(ask.get("NewGroupName", old.name), ask.get("NewPath", old.path))]
 

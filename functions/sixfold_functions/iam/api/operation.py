@@ -77,7 +77,7 @@ def exists(what: str) -> IamApiError:
 
 
 def conflict(why: str) -> IamApiError:
-    """Creates AWS's error for an entity that cannot be deleted yet. `why` is, for example, `delete policies`."""
+    """Creates AWS's error DeleteConflict. `why` says what the caller must do first, such as "delete policies"."""
     return IamApiError("DeleteConflict", f"Cannot delete entity, must {why} first.")
 
 
@@ -181,7 +181,10 @@ def document(text: str) -> str:
 
 
 def valid(read: Callable[[T], object], event: T) -> T:
-    """Returns `event` if `read` can parse it. Raises IamApiError (MalformedPolicyDocument) otherwise."""
+    """Checks that the function `read` can parse `event`, and returns `event`.
+
+    Raises IamApiError (MalformedPolicyDocument) if the parsing fails.
+    """
     try:
         read(event)
     except InvalidEntryError as error:
@@ -241,12 +244,15 @@ def wanted(ask: OperationRequest) -> str:
 
 
 def asked(ask: OperationRequest) -> Mapping[str, tuple[str, ...]]:
-    """Returns the condition key `iam:PermissionsBoundary` with the boundary that the request sets; empty if none."""
+    """Returns the request's permissions boundary as the condition key `iam:PermissionsBoundary`, for policy checks.
+
+    The result is empty if the request sets no boundary.
+    """
     return {KEY: (ask.parameters["PermissionsBoundary"],)} if ask.get("PermissionsBoundary") else {}
 
 
 def present(entity: Role | User | None) -> Mapping[str, tuple[str, ...]]:
-    """Returns the condition key for the current permissions boundary of a user or role."""
+    """Returns the condition key `iam:PermissionsBoundary` with the current boundary of a user or role, if any."""
     return {KEY: (entity.event.boundary,)} if entity is not None and entity.event.boundary else {}
 
 

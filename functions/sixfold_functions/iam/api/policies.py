@@ -123,7 +123,7 @@ class _Kind:
 
 
 def size_of(text: str) -> int:
-    """Returns the number of characters without white space, as AWS's quotas count."""
+    """Returns the size of a policy as AWS counts it for quotas: the number of characters, without white space."""
     return len("".join(text.split()))
 
 

@@ -28,7 +28,7 @@ def resource(ask: OperationRequest) -> str:
 
 
 def tags(ask: OperationRequest) -> Mapping[str, tuple[str, ...]]:
-    """Returns the condition keys for the role's tags and permissions boundary."""
+    """Returns the IAM condition keys for the role that the request names: its tags and its permissions boundary."""
     found = ask.directory.roles.get(ask.get("RoleName", ""))
     own = {} if found is None else {f"aws:ResourceTag/{name}": (text,) for name, text in found.event.tags.items()}
     return {**own, **operation.present(found), **operation.asked(ask)}
@@ -134,7 +134,7 @@ def list_tags(ask: OperationRequest) -> OperationResult:
 
 
 def told(ask: OperationRequest, role: Role, *, listed: bool = False) -> dict[str, Any]:
-    """Formats a role for an API response. With `listed`, omits the tags and the permissions boundary."""
+    """Formats a role for an API response. Omits the tags and the permissions boundary if `listed` is true."""
     event = role.event
     answer = {
         "Path": event.path,

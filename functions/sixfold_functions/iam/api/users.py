@@ -28,7 +28,7 @@ def resource(ask: OperationRequest) -> str:
 
 
 def tags(ask: OperationRequest) -> Mapping[str, tuple[str, ...]]:
-    """Returns the condition keys for the user's tags and permissions boundary."""
+    """Returns the values of the policy condition keys that describe the user's tags and permissions boundary."""
     found = ask.directory.users.get(ask.get("UserName", ask.session.name))
     own = {} if found is None else {f"aws:ResourceTag/{name}": (text,) for name, text in found.event.tags.items()}
     return {**own, **operation.present(found), **operation.asked(ask)}
@@ -95,7 +95,10 @@ def update(ask: OperationRequest) -> OperationResult:
 
 
 def renamed(ask: OperationRequest) -> list[str]:
-    """Returns the user's ARN after UpdateUser. The caller must be allowed to update this ARN as well."""
+    """Returns the ARN that the user will have after the UpdateUser request `ask`, as a list of one item.
+
+    The caller needs permission for this new ARN as well as for the old one.
+    """
     old = operation.user_of(ask).event
     return [user_arn(ask.get("NewUserName", old.name), ask.get("NewPath", old.path))]
 

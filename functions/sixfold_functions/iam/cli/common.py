@@ -106,7 +106,7 @@ PolicyArgument = Annotated[str, typer.Argument(help="Name of the policy.")]
 
 
 def add_to(app: typer.Typer, kind: str) -> None:
-    """Adds the commands that list, put, show and delete policies to `app`. `kind` is `User` or `Role`."""
+    """Adds commands to `app` that list, put, show and delete policies. `kind` is their owner: "User" or "Role"."""
     low, member = kind.lower(), f"{kind}Name"
 
     def policies(ctx: typer.Context, name: NameArgument, as_json: output.JsonOption = False) -> None:

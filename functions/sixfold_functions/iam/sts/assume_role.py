@@ -133,8 +133,8 @@ def assume_with_web_identity(
 ) -> Assumed:
     """Returns the session that an AssumeRoleWithWebIdentity call opens, with its identity and role.
 
-    Raises IamApiError with AWS's codes. `issuers` must contain the fetched keys. The token is verified before the role
-    is looked up, so that only callers with a valid token can find out which roles exist.
+    Raises IamApiError with AWS's codes. The public keys of the `issuers` must already be fetched. The token is verified
+    before the role is looked up, so that only callers with a valid token can find out which roles exist.
     """
     identity = oidc.verify(call.web_identity_token, issuers, now_s)
     role = directory.roles.get(call.role_name)

@@ -123,7 +123,10 @@ class JwksClient:
 
 
 def keys_url(issuer: str, text: str) -> str:
-    """Returns the URL of the keys from a discovery document. Raises FetchError if it is on another host."""
+    """Returns the URL of the issuer's public keys, from the discovery document `text`.
+
+    Raises FetchError if the URL is not on the issuer's own host.
+    """
     try:
         document: Any = json.loads(text)
     except (ValueError, RecursionError) as error:
@@ -167,5 +170,8 @@ async def _get(http: httpx.AsyncClient, url: str) -> tuple[str, float]:
 
 
 def open_fetcher(process: Process) -> JwksClient:
-    """Creates this process's client for the public keys of token issuers. Pass it to `process.resources.get`."""
+    """Creates the client that fetches the public keys of token issuers.
+
+    To share one client in a process, pass this function to `process.resources.get`.
+    """
     return JwksClient(process.clock)

@@ -52,9 +52,9 @@ class KeySet(NamedTuple):
     keys: tuple[PublicKey, ...]
 
     def find(self, key_id: str | None, algorithm: str) -> PublicKey | None:
-        """Returns the key for a token with this `kid` and `alg`, or None.
+        """Returns the public key for a JWT whose header has this key id and algorithm, or None.
 
-        A token without `kid` is accepted only if the issuer has a single key.
+        A token without a key id is accepted only if the issuer has a single key.
         """
         if key_id is None:
             candidates = list(self.keys) if len(self.keys) == 1 else []
@@ -166,7 +166,7 @@ class Issuer(NamedTuple):
 
 
 class Identity(NamedTuple):
-    """Content of a verified token."""
+    """The issuer, subject, audience and claims of a verified OpenID Connect token."""
 
     issuer: str
     subject: str

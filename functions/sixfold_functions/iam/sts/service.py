@@ -1,7 +1,7 @@
 """Serves AWS's Security Token Service (STS), version 2011-06-15.
 
-Every call is recorded in `iam.calls` before its response is sent; if that fails, the call is rejected. Of rejected
-calls without a credential, `api_call.py` records only some. Source: AWS STS API reference.
+Every call is recorded in the topic `iam.calls` before its response is sent; if recording fails, the call is rejected.
+Rejected calls that have no credential are not all recorded (see `api_call.py`). Source: AWS STS API reference.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ class Sts:
         self._once = TokenReplayCache(process)
 
     async def open(self) -> None:
-        """Opens the root key. If that fails, the error is logged, and calls are rejected."""
+        """Opens the root key. If that fails, the error is logged, and requests to STS are rejected."""
         await self._process.resources.get(open_vault)
 
     def service(self) -> Service:
@@ -176,7 +176,10 @@ class Sts:
     async def _issued(
         self, call: Call, session: sessions.Session, decide: Callable[[Directory, str], sessions.Session]
     ) -> tuple[sessions.Session, sessions.Credentials]:
-        """Creates credentials for the session that `decide` returns, and records the call. Raises AwsError."""
+        """Creates a new session and its credentials, and writes the call to the audit trail. Raises AwsError.
+
+        `session` is the caller's session. The callback `decide` returns the new session.
+        """
         resource = str(call.parameters.get("RoleArn", authorization.session_arn(session)))
         try:
             opened = await self._process.resources.get(open_directory)

@@ -37,7 +37,10 @@ _LABEL = b"sixfold session token v1"
 
 
 class SessionKeys(NamedTuple):
-    """The key from which secret access keys are derived (`sts`), and the key that encrypts session tokens."""
+    """The two keys for IAM sessions.
+
+    Secret access keys are derived from the field `sts`. The field `session` is the key that encrypts session tokens.
+    """
 
     sts: bytes
     session: bytes
@@ -104,7 +107,7 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def mint(keys: SessionKeys, session: Session, entropy: Entropy) -> Credentials:
-    """Creates the credentials of `session`, whose `access_key_id` must be new."""
+    """Creates the credentials of `session`. The caller must give each session a new access key id."""
     plain = msgspec.json.encode(session)
     number, iv = entropy(16), entropy(12)
     header = bytes([_VERSION]) + number + iv
@@ -125,7 +128,7 @@ def mint(keys: SessionKeys, session: Session, entropy: Entropy) -> Credentials:
 
 
 def access_key_id(entropy: Entropy, kind: str = TEMPORARY) -> str:
-    """Creates an access key id: ASIA or AKIA and sixteen base32 characters, as in AWS."""
+    """Creates a random access key id as AWS does: the prefix `kind` (ASIA or AKIA) and sixteen base32 characters."""
     return kind + base64.b32encode(entropy(10)).decode()
 
 

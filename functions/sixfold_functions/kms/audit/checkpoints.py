@@ -58,11 +58,11 @@ class Verifier(NamedTuple):
 
     @property
     def key_hash(self) -> bytes:
-        """The 4 bytes that identify the key in signature lines."""
+        """Returns the 4-byte hash that identifies this public key in the signature lines of a checkpoint."""
         return hashlib.sha256(self.name.encode() + b"\n" + ED25519 + self.public).digest()[:KEY_HASH_BYTES]
 
     def __str__(self) -> str:
-        """Returns the key as `NAME+HASH+KEY`, the format of C2SP."""
+        """Returns the public key as `NAME+HASH+KEY`, the format in the C2SP specification of signed notes."""
         return f"{self.name}+{self.key_hash.hex()}+{_text(ED25519 + self.public)}"
 
 
@@ -255,7 +255,7 @@ def check(
     """Verifies that audit entries match their signed checkpoints.
 
     `found` has the checkpoints from the system's topic, or is None if they are not available. `saved` has checkpoints
-    that were stored outside of the system. Each problem names the first entry that may be affected.
+    that were stored outside of the system. Each problem in the result names the first entry that may be affected.
     """
     problems: list[Problem] = []
     logged: dict[str, list[Checkpoint]] = {}

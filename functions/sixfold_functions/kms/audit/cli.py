@@ -171,7 +171,7 @@ def prove(
 
 
 def _with_valid_signature(found: list[AuditCheckpointed], verifiers: tuple[Verifier, ...]) -> list[tuple[str, Saved]]:
-    """Returns the checkpoints with a valid signature. `verify` reports the others."""
+    """Returns the checkpoints that have a valid signature. Skips the others, which the command `verify` reports."""
     good = []
     for each in found:
         try:

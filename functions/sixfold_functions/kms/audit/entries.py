@@ -48,7 +48,7 @@ def _sorted(value: Any) -> str:
 
 
 def parse(line: bytes) -> AuditRecordAppended:
-    """Parses a line from `sixfold audit tail --json`. Raises NoLinkError."""
+    """Parses one audit trail entry, as `sixfold audit tail --json` prints it. Raises NoLinkError if it is invalid."""
     try:
         return msgspec.json.decode(line, type=AuditRecordAppended)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:

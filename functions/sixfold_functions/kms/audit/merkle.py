@@ -27,14 +27,14 @@ def node_hash(left: bytes, right: bytes) -> bytes:
 
 
 class Frontier(NamedTuple):
-    """The part of a tree that is needed to compute its root and to add leaves."""
+    """The hashes of a Merkle tree that are needed to compute its root and to add leaves."""
 
     size: int = 0
     hashes: tuple[bytes, ...] = ()
     """Roots of the perfect subtrees, from left (the largest) to right."""
 
     def add(self, leaf: bytes) -> Frontier:
-        """Returns the tree with one more leaf, given by its hash."""
+        """Returns a copy of this Merkle tree with one more leaf. `leaf` is the hash of the new leaf."""
         hashes, size = [*self.hashes, leaf], self.size
         while size & 1:
             right = hashes.pop()

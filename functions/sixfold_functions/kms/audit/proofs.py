@@ -122,8 +122,8 @@ def check(
 ) -> tuple[dict[str, Any], checkpoints.Saved]:
     """Verifies a proof that a record is in the audit trail. Raises ProofError if the proof is invalid.
 
-    Returns the record, and the checkpoint that includes it. If there are `saved` checkpoints, the proof must also show
-    that entries were only added since then.
+    Returns the record, and the checkpoint that includes the record. `saved` may have checkpoints that were saved
+    earlier. The proof must then also show that the only changes after them are added entries.
     """
     try:
         signed = checkpoints.open_checkpoint(proof.checkpoint, verifiers)

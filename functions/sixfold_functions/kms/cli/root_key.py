@@ -1,8 +1,8 @@
 """The commands for the root key: `sixfold kms init`, `unseal`, `seal` and `rotate-root`.
 
 Secrets are read from files with mode 0600 or from prompts, never from the command line. The root key can be protected
-by Shamir shares, parts of a secret for several people. New shares are written or shown before the root key file depends
-on them.
+by Shamir shares: parts of a secret that are given to several people. New shares are saved or shown first. Only after
+that is the root key file changed to require them.
 """
 
 from __future__ import annotations

@@ -125,9 +125,10 @@ class Loader:
 
 
 def sign(key: Any, algorithm: str, message: bytes, kind: str) -> bytes:
-    """Signs a message (`RAW`), its digest (`DIGEST`) or its ML-DSA representative (`EXTERNAL_MU`).
+    """Signs `message` with the private key `key`. Raises WrongInputError.
 
-    Raises WrongInputError.
+    `kind` says what `message` holds: the message itself ("RAW"), its hash ("DIGEST"), or the hash that ML-DSA calls the
+    message representative ("EXTERNAL_MU").
     """
     if algorithm == "ML_DSA_SHAKE_256":
         _check_kind(algorithm, kind, ("RAW", "EXTERNAL_MU"))
@@ -207,7 +208,7 @@ def encrypt(public: bytes, spec: str, algorithm: str, plaintext: bytes) -> bytes
 
 
 def decrypt(key: Any, algorithm: str, ciphertext: bytes) -> bytes:
-    """Decrypts data from `encrypt`. Raises OpenError."""
+    """Decrypts an RSA-OAEP ciphertext with the private key `key`. Raises OpenError if the decryption fails."""
     try:
         return bytes(key.decrypt(ciphertext, _oaep(algorithm)))
     except ValueError:
@@ -257,5 +258,5 @@ def key_bytes(spec: str) -> int:
 
 
 def code(key: bytes, algorithm: str, message: bytes) -> bytes:
-    """Returns the HMAC of `message` for an algorithm `HMAC_SHA_…`."""
+    """Returns the HMAC of `message`. `algorithm` is a name from the KMS API, such as `HMAC_SHA_256`."""
     return hmac.digest(key, message, f"sha{algorithm.removeprefix('HMAC_SHA_')}")

@@ -107,7 +107,7 @@ def encrypted(key: bytes, iv: bytes, plaintext: bytes, aad: bytes) -> bytes:
 
 
 def decrypted(key: bytes, iv: bytes, sealed: bytes, aad: bytes) -> bytes:
-    """Decrypts data from `encrypted`. Raises InvalidBlobError."""
+    """Decrypts the ciphertext `sealed` with AES-GCM. Raises InvalidBlobError if its authentication fails."""
     try:
         return AESGCM(key).decrypt(iv, sealed, aad)
     except InvalidTag:
@@ -158,7 +158,7 @@ class Key:
 
 
 def seal(key: bytes, version_id: bytes, plaintext: bytes, context: Mapping[str, str], entropy: Entropy) -> bytes:
-    """Encrypts `plaintext` into a blob with a 32-byte key. `version_id` is the key's id (16 bytes)."""
+    """Encrypts `plaintext` with the 32-byte `key` into a ciphertext blob. `version_id` is the key's 16-byte id."""
     return Key(key).seal(version_id, plaintext, context, entropy)
 
 

@@ -1,4 +1,4 @@
-"""KMS API operations for aliases: names for keys that can be moved to another key.
+"""KMS API operations for aliases. An alias is a name for a key, and can be changed to point to another key.
 
 An alias determines which key others use for encryption. An alias therefore has its own ARN: the caller's own policies
 must allow the operation on the alias, in addition to the permission for the key.

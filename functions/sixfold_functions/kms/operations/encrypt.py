@@ -37,9 +37,9 @@ def decrypt(call: Call) -> Outcome:
 
 
 def _material_in(call: Call, member: str) -> dict[str, str]:
-    """Returns the response field `member` with the id of the key material that encrypted `CiphertextBlob`.
+    """Returns a response field with the id of the key material that encrypted the request's `CiphertextBlob`.
 
-    The result is empty for asymmetric keys.
+    `member` is the name of the field. The result is empty for asymmetric keys.
     """
     try:
         return {member: keys.material_id(parse(call.get("CiphertextBlob", b""))[0].version_id.hex())}

@@ -73,7 +73,7 @@ def read(domain: DomainKeys, arn: str, given: bytes, now_ms: int) -> Parameters:
 
 
 def unwrapped(parameters: Parameters, loader: asymmetric.Loader, encrypted: bytes) -> bytes:
-    """Decrypts imported key material with the private key from its import token. Raises asymmetric.OpenError."""
+    """Decrypts imported key material with the private key in `parameters`. Raises asymmetric.OpenError on failure."""
     private = loader.load(parameters.private)
     scheme, _, digest = parameters.algorithm.rpartition("_SHA_")
     if scheme == "RSAES_OAEP":
@@ -202,7 +202,7 @@ def _unfit(message: str) -> KmsApiError:
 
 
 def _is_new(call: Call, key: KeyChanged, version: str) -> bool:
-    """Returns whether the material `version` is imported into `key` for the first time.
+    """Returns whether the key material with the id `version` is imported into `key` for the first time.
 
     Raises KmsApiError if the import is not allowed.
     """

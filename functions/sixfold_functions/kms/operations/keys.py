@@ -30,7 +30,7 @@ def moment(at_ms: int) -> datetime.datetime:
 
 
 def metadata(key: KeyChanged) -> dict[str, Any]:
-    """Returns a key as `KeyMetadata`."""
+    """Describes a key in the structure `KeyMetadata` of the AWS KMS API."""
     algorithms = key_types.SPECS[key.spec].usages[key.usage]
     found: dict[str, Any] = {
         "AWSAccountId": key_store.ACCOUNT,
@@ -65,7 +65,7 @@ def metadata(key: KeyChanged) -> dict[str, Any]:
 
 
 def regions_of(key: KeyChanged) -> dict[str, object]:
-    """Returns a key's regions as `MultiRegionConfiguration`."""
+    """Returns the primary and replica regions of a key, in the format of AWS's `MultiRegionConfiguration`."""
 
     def at(region: str) -> dict[str, str]:
         return {"Arn": f"{key_store.arn_prefix(region)}key/{key.key_id}", "Region": region}
@@ -111,9 +111,10 @@ def material_id(version: str) -> str:
 
 
 def page(call: Call, items: Sequence[Any], member: str, *, default: int = 100) -> dict[str, Any]:
-    """Returns the page of a list that `Limit` and `Marker` select. Raises KmsApiError.
+    """Returns a response with the page of `items` that the request's `Limit` and `Marker` select.
 
-    The marker is the index of the next item.
+    The page is in the field named `member`. A marker is the index of the next item. Raises KmsApiError if it is
+    invalid.
     """
     limit = call.get("Limit") or default
     text = call.get("Marker") or "0"
@@ -198,7 +199,10 @@ def create_key(call: Call) -> Outcome:
 
 
 def with_material(call: Call, key: KeyChanged, material: bytes, kind: str) -> KeyChanged:
-    """Adds a version of key material to a key and makes it the current one."""
+    """Returns a copy of `key` that has `material` as its new, current version of key material.
+
+    `kind` is the type of the rotation: AUTOMATIC or ON_DEMAND; empty for a key's first version.
+    """
     service = call.service
     version = service.entropy(16).hex()
     wrapped = key_store.wrap(service.domain, key.key_id, version, material, service.entropy)
@@ -251,9 +255,9 @@ def _policy(call: Call, key_id: str) -> StoredPolicy:
 
 
 def checked_policy(call: Call, text: str, arn: str) -> StoredPolicy:
-    """Validates a policy for the key `arn`. Raises KmsApiError.
+    """Validates `text` as the policy of the KMS key `arn`. Raises KmsApiError if it is invalid.
 
-    The policy must also allow its author to change it later.
+    The policy must also allow the caller to change the policy again later.
     """
     try:
         policy = of_key(text)
@@ -392,7 +396,10 @@ _READ = msgspec.json.Decoder(_Record)
 
 
 def last_of(events: Iterable[Iterable[AuditRecordAppended]]) -> dict[str, tuple[int, KeyUsed]]:
-    """Finds the last use of each KMS key in batches of audit entries. Maps the key's ARN to (batch index, use)."""
+    """Finds the last use of each KMS key in `events`, which are batches of audit entries.
+
+    Returns a dictionary from the key's ARN to a pair: the index of the batch, and the event that describes the use.
+    """
     last: dict[str, tuple[int, str, _Record]] = {}
     for place, entries in enumerate(events):
         for entry in entries:

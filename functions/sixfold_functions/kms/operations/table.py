@@ -1,7 +1,7 @@
 """All operations of the KMS API: their handlers, and whether they change keys, aliases or grants.
 
-Changes are requests to `kms.serve`, which handles one after the other. All other operations can be handled by any
-process that knows the keys.
+Operations that change something are sent to the function `kms.serve`, which handles them one after the other. All other
+operations can be handled by any process that knows the keys.
 """
 
 from __future__ import annotations

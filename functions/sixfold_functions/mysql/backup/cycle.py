@@ -71,7 +71,7 @@ async def run(
 
 @contextlib.asynccontextmanager
 async def _scratch_folder(process: Process, database: DatabaseDefined) -> AsyncIterator[Path]:
-    """Yields a locked folder for a test restore. Deletes the restored files afterwards, but keeps MariaDB's log."""
+    """Yields a locked folder for a test restore. Afterwards, deletes the restored files but not MariaDB's log."""
     folder = topics.folder_of(process.data_dir, database.name) / "check"
 
     def clear() -> None:
@@ -105,7 +105,10 @@ class _Cycle:
         self._damaged: list[volumes.Snapshot] = []
 
     async def run(self) -> binlog.Gtid:
-        """Restores the backup, checks the tables, and stores a snapshot. Returns the GTID that was restored last."""
+        """Tests the backup: restores it into a temporary server, checks the tables, and stores a new snapshot.
+
+        Returns the GTID of the last restored transaction.
+        """
         process, database, keys, scratch = self._process, self._database, self._keys, self._engine
         found = await self._backup.all()
         if (end := await snapshots.end_of(self._backup)) is None:
@@ -139,7 +142,7 @@ class _Cycle:
         return end.gtid
 
     def _check_room(self, size_bytes: int) -> None:
-        """Raises DatabaseError unless the disk has room for `size_bytes` twice: for the files and for a snapshot."""
+        """Raises DatabaseError unless the disk has room for twice `size_bytes`: the database's files and a snapshot."""
         needed, free = 2 * size_bytes + SPARE_BYTES, shutil.disk_usage(self._engine.folder).free
         if free < needed:
             raise DatabaseError(

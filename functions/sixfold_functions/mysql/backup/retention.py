@@ -33,7 +33,7 @@ def obsolete(times_ms: Sequence[int], now_ms: int, retention_ms: int) -> list[in
 
 
 async def _is_needed(process: Process, volume: str, live: Collection[str], since_ms: int) -> bool:
-    """Whether somebody may still read or restore the clone `volume`, or a clone of it."""
+    """Returns whether somebody may still read or restore `volume` (a cloned volume), or any volume cloned from it."""
     backup = volumes.Backup(process, volume)
     if volume in live or not topics.is_volume(volume) or not 0 < (await backup.window()).latest_ms < since_ms:
         return True
@@ -41,7 +41,10 @@ async def _is_needed(process: Process, volume: str, live: Collection[str], since
 
 
 async def thin(process: Process, database: DatabaseDefined) -> None:
-    """Deletes the snapshots that are no longer needed. The volume then deletes the log before the oldest one."""
+    """Deletes a database's snapshots that are no longer needed.
+
+    The database's volume then deletes the log records that come before the oldest remaining snapshot.
+    """
     backup, retention_ms = volumes.Backup(process, database.volume), database.retention_days * DAY_MS
     now_ms = (await backup.window()).latest_ms
     live = {each.volume for each in (await topics.definitions(process.require_bus(), process.registry)).values()}

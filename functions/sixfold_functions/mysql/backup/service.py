@@ -55,7 +55,10 @@ async def _check_regularly(process: Process, database: DatabaseDefined) -> None:
 
 
 def _first_start_ms(process: Process, database: DatabaseDefined) -> int:
-    """Returns when the service first ran on this machine. A restart must not delay the first snapshot."""
+    """Returns when the database's backup service first ran on this machine.
+
+    The time is kept in a file, so that a restart does not delay the first snapshot.
+    """
     folder = topics.folder_of(process.data_dir, database.name)
     private_files.make_folder(folder)
     private_files.write_new(folder / "backup-began", b"%d" % clocks.now_ms(process.clock))
@@ -63,10 +66,10 @@ def _first_start_ms(process: Process, database: DatabaseDefined) -> int:
 
 
 async def _check(process: Process, database: DatabaseDefined, last: DatabaseBackupChecked | None) -> None:
-    """Checks the backup by restoring it.
+    """Checks the database's backup by restoring it. `last` is the result of the previous check.
 
-    Does nothing if the check `last` was recent and successful, and nothing has changed since. Also skips an external
-    server that has no snapshot yet: `sixfold mysql protect` makes its first one.
+    Does nothing if the previous check was recent and successful, and the database has not changed since. Also skips an
+    external server that has no snapshot yet, because `sixfold mysql protect` makes the first snapshot.
     """
     from sixfold_functions.mysql import keys  # the log's backup needs neither these modules nor KMS
     from sixfold_functions.mysql.backup import cycle, snapshots

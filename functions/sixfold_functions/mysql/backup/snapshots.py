@@ -57,7 +57,7 @@ def empty(folder: Path) -> None:
 
 
 def _copy_kept(data_dir: Path, snapshot: volumes.Snapshot, data: Path) -> bool:
-    """Copies the files of `snapshot` to `data` from a local copy, if a database on this machine has one.
+    """Copies the files of `snapshot` into the folder `data`, if a database on this machine has kept a copy of them.
 
     Returns whether the files were copied.
     """
@@ -72,9 +72,9 @@ def _copy_kept(data_dir: Path, snapshot: volumes.Snapshot, data: Path) -> bool:
 
 
 def keep(folder: Path, snapshot: volumes.Snapshot, engine: Engine) -> None:
-    """Keeps the data directory of `engine` as the local copy of `snapshot`, by moving it into the database's `folder`.
+    """Moves the data directory of the MariaDB server `engine` into `folder`, to keep it as a local copy of `snapshot`.
 
-    Deletes the local copies of earlier snapshots. Blocks.
+    `folder` is the database's folder. Deletes the local copies of earlier snapshots. This call blocks.
     """
     for former in list(folder.glob(f"{_KEPT}*")):
         shutil.rmtree(former.rename(engine.folder / former.name))
@@ -125,7 +125,7 @@ async def end_of(backup: volumes.Backup) -> Position | None:
 
 
 class _StoredLog(Log):
-    """The transactions from `start` to `end`, read from the backup and not from the storage nodes."""
+    """The database's transactions between two log positions, read from the backup instead of the storage nodes."""
 
     def __init__(self, process: Process, volume: str, keys: Keys, start: Position, end: Position) -> None:
         super().__init__(process, volume, keys)
@@ -146,7 +146,10 @@ class _StoredLog(Log):
         await asyncio.Event().wait()
 
     async def failed(self) -> None:
-        """Waits until reading the backup fails, and raises that error. MariaDB itself would only reconnect."""
+        """Waits until reading the backup fails, and raises that error.
+
+        This is needed because MariaDB would not report the failure; it would only reconnect.
+        """
         raise await self._failures.get()
 
 

@@ -89,7 +89,10 @@ def server_names(count: int) -> list[str]:
 
 
 def free_port(host: str, others: Collection[DatabaseDefined], wanted: int | None) -> int:
-    """Returns the first of three free ports in a row: `wanted`, or the lowest from 3306. Raises UsageError."""
+    """Finds three consecutive free ports and returns the first. Raises UsageError if there are none.
+
+    The ports must start at `wanted` if it is given. Otherwise the search goes upwards from 3306.
+    """
     count, why = len(endpoint.KINDS), "another database has them"
     for port in [wanted] if wanted else range(FIRST_PORT, FIRST_PORT + 1000, count):
         if all(each.deleted or each.external or abs(each.port - port) >= count for each in others):

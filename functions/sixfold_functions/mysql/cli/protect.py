@@ -178,7 +178,10 @@ def verdict(found: client.DatabaseStatus) -> Text:
 
 
 def drawn_status(found: client.DatabaseStatus) -> RenderableType:
-    """Formats for the terminal the status of a user's own MariaDB server whose binlog Sixfold records."""
+    """Formats the status of an external database for the terminal.
+
+    An external database is a user's own MariaDB server, whose binlog Sixfold records.
+    """
     table = Table("server", "role", "", box=None)
     for each in found.servers:
         role = {election.PRIMARY: "recorder", election.REPLICA: "standby"}.get(each.role, each.role)
@@ -261,7 +264,7 @@ async def _reports(process: Process, database: DatabaseDefined) -> AsyncIterator
 async def _wait_for_recorder(
     process: Process, database: DatabaseDefined, server: ExternalPrimary, password: str
 ) -> None:
-    """Waits until the recorder is connected and has all transactions that the server has now."""
+    """Waits until the process that records the binlog of `server` is connected and has all transactions up to now."""
     with creation.progress("waiting for the recorder"):
         async with protect.connected(server, password) as connection:
             wanted = binlog.parse_gtid((await protect.read_state(connection)).position)
@@ -274,7 +277,10 @@ async def _wait_for_recorder(
 async def _first_snapshot(
     process: Process, database: DatabaseDefined, secrets: keys.Keys, server: ExternalPrimary, password: str
 ) -> None:
-    """Loads a dump of `server` into a new MariaDB, and stores that as a snapshot. The dump itself reaches no disk."""
+    """Creates a database's first snapshot from a dump of the external server `server`.
+
+    Loads the dump into a new MariaDB, and stores that MariaDB's data. The dump itself is never written to disk.
+    """
     home = topics.folder_of(process.data_dir, database.name)
     private_files.make_folder(home)
     lock, folder = FileLock(home / "dump.lock"), home / "dump"

@@ -1,4 +1,4 @@
-"""`sixfold mysql rows …`: add, list and remove."""
+"""The commands `sixfold mysql rows add`, `list` and `remove`, which choose the tables whose changes become events."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Added(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Listed(msgspec.Struct, frozen=True, kw_only=True):
-    """A subscribed table, as of the last checkpoint."""
+    """One table in the list of tables whose row changes are published, with its state at the last checkpoint."""
 
     table: str
     topic: str

@@ -42,7 +42,7 @@ START = Gtid(0, 0, 0)
 
 
 def parse_gtid(text: str) -> Gtid:
-    """Reverses `str(gtid)`. Raises DatabaseError, also for a position in several replication domains."""
+    """Parses a GTID such as `0-1-25`. Raises DatabaseError if `text` is invalid or has several replication domains."""
     if not text:
         return START
     found = re.fullmatch(r"(\d{1,10})-(\d{1,10})-(\d{1,20})", text)
@@ -69,7 +69,10 @@ def statement_of(event: bytes) -> bytes:
 
 
 def ends_transaction(event: bytes, *, standalone: bool) -> bool:
-    """Whether `event`, which follows a GTID event, is the last one of its transaction."""
+    """Whether the binlog event `event` is the last one of its transaction.
+
+    `event` must come after the transaction's GTID event. `standalone` is True for a single statement, such as DDL.
+    """
     kind = event[4]
     if standalone:
         return kind not in _BEFORE_STATEMENT

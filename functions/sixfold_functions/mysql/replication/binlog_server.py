@@ -46,9 +46,10 @@ Watch = Callable[[str, Batch | PositionError], None]
 
 
 class BinlogServer:
-    """Sends the transactions in `log` to MariaDB replicas that log in as a user in `passwords`.
+    """Sends a database's transactions to MariaDB replicas, which must log in with a known user name and password.
 
-    It reports each batch of events and each PositionError to the callback `watch`, with the replica's user name.
+    It reports each batch of events and each PositionError, with the replica's user name, to the callback `watch` that
+    the constructor gets.
     """
 
     def __init__(self, log: Log, tls: ssl.SSLContext, passwords: Mapping[str, str], watch: Watch) -> None:

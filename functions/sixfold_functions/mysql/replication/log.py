@@ -59,7 +59,7 @@ def header_of(record: bytes) -> Header:
 
 
 class Encoder:
-    """Turns binlog events into encrypted records for the volume. The events begin after the transaction `gtid`."""
+    """Turns the binlog events that follow a given GTID into encrypted records for the volume."""
 
     def __init__(self, keys: Keys, gtid: Gtid) -> None:
         self._salt = os.urandom(SALT_BYTES)
@@ -102,10 +102,11 @@ Deliver = Callable[[Batch], Awaitable[None]]
 
 
 class Decoder:
-    """Decrypts a volume's records into batches of binlog events, starting after the transaction `wanted`.
+    """Decrypts a volume's records into batches of binlog events.
 
-    `position` is the GTID before the first record. If a transaction spans several records, these are kept in the file
-    `spool`, still encrypted, until the last one arrives.
+    Of the constructor's arguments, `wanted` is the GTID after which the output starts, and `position` is the GTID
+    before the first record. If a transaction spans several records, they are kept in the file `spool`, still encrypted,
+    until the last one arrives.
     """
 
     def __init__(self, keys: Keys, position: Gtid, wanted: Gtid, spool: IO[bytes]) -> None:
@@ -119,9 +120,10 @@ class Decoder:
         self._check(position)
 
     def _check(self, gtid: Gtid) -> None:
-        """Checks a skipped transaction: sets `is_verified` if `gtid` is the one after which the caller wants to read.
+        """Checks the GTID of a transaction that is skipped on the way to the reader's start position.
 
-        Raises PositionError if the log has a different transaction in the place of that one.
+        Sets the attribute `is_verified` if `gtid` is exactly that position. Raises PositionError if the log has a
+        different transaction there.
         """
         if gtid.sequence >= self._wanted.sequence and gtid != self._wanted:
             raise PositionError(
@@ -174,7 +176,7 @@ class Decoder:
 
 
 class Log:
-    """Reads the durable transactions on `volume`."""
+    """Reads a database's durable transactions from the volume that stores its log."""
 
     def __init__(self, process: Process, volume: str, keys: Keys) -> None:
         self.volume = volume
@@ -188,9 +190,9 @@ class Log:
     async def follow(self, after: Gtid, deliver: Deliver) -> None:
         """Calls `deliver` with each batch of transactions that follow the GTID `after`.
 
-        Runs until it is cancelled or `deliver` raises an error. The first call proves that `after` is durable; its
-        batch may be empty. Waits while the volume is unavailable or does not have `after` yet. Raises PositionError and
-        the errors of `VolumeReplica`.
+        Runs until it is cancelled or `deliver` raises an error. The first call of `deliver` proves that the GTID
+        `after` is durable; the first batch may be empty. Waits while the volume is unavailable or does not have that
+        GTID yet. Raises PositionError and the errors of the class `VolumeReplica`.
         """
         process = self._process
         lsn, position = await self.find(after)
@@ -262,5 +264,8 @@ class Log:
         return high - found.place - 1, found.before
 
     async def _gtid_of_snapshot(self, lsn: int) -> Gtid:
-        """Returns the GTID at `lsn` from the label of the snapshot taken there. Used if that record was deleted."""
+        """Returns the GTID of the log record at `lsn` after that record was deleted.
+
+        The GTID is read from the label of the snapshot that was taken at `lsn`.
+        """
         return binlog.parse_gtid((await volumes.Snapshots(self._process, self.volume).get(lsn)).label)

@@ -64,7 +64,10 @@ class Connection:
         return b"".join(parts)
 
     async def receive_many(self) -> list[bytes]:
-        """Returns all payloads that have arrived, at least one. `receive` cannot be used afterwards."""
+        """Returns the payloads of all MySQL packets that have arrived. Waits until there is at least one.
+
+        After this call, the method `receive` must not be used on this connection.
+        """
         found: list[bytes] = []
         data, parts = self._buffer, self._parts
         while not found:
@@ -113,7 +116,7 @@ class Connection:
             raise _ended() from error
 
     async def answer(self) -> bytes:
-        """Returns the next payload. Raises SqlError if it is an error."""
+        """Returns the payload of the next packet. Raises SqlError if the packet reports an error."""
         return checked(await self.receive())
 
     async def start_query(self, statement: str) -> list[str]:
@@ -139,7 +142,7 @@ class Connection:
         return rows
 
     async def values(self, statement: str) -> list[str]:
-        """Like `query`, for a statement with exactly one row. Returns its values."""
+        """Runs an SQL statement whose result has exactly one row, and returns the values of that row."""
         return list((await self.query(statement))[0].values())
 
     async def execute(self, *statements: str) -> None:
@@ -149,7 +152,7 @@ class Connection:
 
 
 def framed(part: bytes, sequence: int) -> bytes:
-    """Returns the packet with the payload `part`."""
+    """Returns a MySQL protocol packet with the payload `part` and the sequence number `sequence`."""
     return (len(part) | (sequence & 255) << 24).to_bytes(4, "little") + part
 
 
@@ -186,7 +189,10 @@ def _fields(packet: bytes, count_max: int = 1 << 16) -> Row:
 
 
 def scramble(password: str, seed: bytes) -> bytes:
-    """Returns the proof of `password` for `mysql_native_password`, which prescribes SHA-1."""
+    """Returns the hash that proves the password in MySQL's login method `mysql_native_password`.
+
+    `seed` is the server's random challenge. The method requires SHA-1.
+    """
     hashed = hashlib.sha1(password.encode()).digest()  # noqa: S324
     mask = hashlib.sha1(seed + hashlib.sha1(hashed).digest()).digest()  # noqa: S324
     return bytes(a ^ b for a, b in zip(hashed, mask, strict=True)) if password else b""

@@ -102,7 +102,7 @@ class Assembler:
 
 
 class Recorder:
-    """Stores the primary's binlog in a volume, through `writer`. `gtid` is the volume's last durable transaction."""
+    """Stores the primary's binlog in a volume. The attribute `gtid` identifies the last durable transaction there."""
 
     def __init__(self, writer: volumes.VolumeWriter, keys: Keys, gtid: Gtid) -> None:
         self._writer = writer
@@ -111,14 +111,17 @@ class Recorder:
         """The last durable transaction."""
 
     async def mark(self) -> None:
-        """Appends a record without transactions. If it is the first record, it says after which GTID the log begins."""
+        """Appends a record that contains no transaction to the volume.
+
+        In an empty volume, this record notes the GTID after which the stored binlog begins.
+        """
         await self._append(log.Encoder(self._keys, self.gtid), b"", self.gtid)
 
     async def run(self, primary: protocol.Connection) -> None:
-        """Records the binlog of `primary` until cancelled. It may be called again with another connection.
+        """Appends the binlog of the MariaDB server `primary` to the volume, until cancelled.
 
-        Waits while the volume has no quorum. Raises StaleWriterError if another recorder has taken over, and the errors
-        of `Assembler.add`.
+        This method may be called again with another connection. It waits while the volume has no quorum. Raises
+        StaleWriterError if another recorder has taken over. Errors of the method `Assembler.add` are passed on.
         """
         await primary.execute(
             f"SET @master_heartbeat_period={HEARTBEAT_S * 10**9}, @master_binlog_checksum='CRC32', "

@@ -1,1 +1,1 @@
-"""Changes of tables as events, in Debezium's envelope."""
+"""Publishes the row changes of MySQL tables as events, in Debezium's format."""

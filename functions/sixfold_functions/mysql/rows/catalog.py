@@ -104,7 +104,10 @@ def _is_about(name: Name, schema_column: str = "table_schema") -> str:
 
 
 async def define(primary: protocol.Connection, name: Name) -> Definition:
-    """Returns the definition of a table. It cannot change until the transaction ends. Raises RowError."""
+    """Reads the definition of the table `name` from the primary server. Raises RowError if the table is unsupported.
+
+    Nobody can alter the table until the connection's current transaction ends.
+    """
     await primary.execute(f"SELECT 1 FROM {_identifier(*name)} LIMIT 0")
     (engine_name,) = await primary.values(f"SELECT engine FROM information_schema.tables WHERE {_is_about(name)}")
     if engine_name != "InnoDB":

@@ -112,7 +112,10 @@ _DIGIT_BYTES = (0, 1, 1, 2, 2, 3, 3, 4, 4, 4)
 
 
 def inflate(data: bytes) -> bytes:
-    """Unpacks a compressed value or part of an event: a byte with flags, the original length, and zlib's stream."""
+    """Decompresses a column value or a part of a binlog event.
+
+    `data` consists of a byte with flags, the original length, and a zlib stream.
+    """
     if not data or not data[0]:
         return data[1:]
     return zlib.decompress(data[1 + (data[0] & 7) :], -zlib.MAX_WBITS if data[0] & 8 else zlib.MAX_WBITS)
@@ -135,7 +138,7 @@ def floating(size: int) -> Reader:
 
 
 def year(data: bytes, at: int) -> tuple[int, int]:
-    """Reads a YEAR."""
+    """Reads a value of the SQL type YEAR at the offset `at` of `data`. Returns the year and the next offset."""
     return data[at] and 1900 + data[at], at + 1
 
 
@@ -174,7 +177,7 @@ def _micros(hours: int, minutes: int, seconds: int, micros: int) -> int:
 
 
 def date(data: bytes, at: int) -> tuple[int | None, int]:
-    """Reads a DATE."""
+    """Decodes a DATE at the index `at`. Returns the days since 1970 (None if invalid) and the index after the value."""
     packed = int.from_bytes(data[at : at + 3], "little")
     return _days(packed >> 9, packed >> 5 & 15, packed & 31), at + 3
 
@@ -238,7 +241,7 @@ def some_of(size: int, members: Sequence[str]) -> Reader:
 
 
 def _numbers(text: bytes) -> list[int]:
-    """Returns the numbers in a date or time. The last one is microseconds."""
+    """Returns the numbers in the text of a date or time, in order. The last number is the microseconds."""
     whole, _, fraction = text.partition(b".")
     return [*map(int, re.findall(rb"\d+", whole)), int(fraction.ljust(6, b"0"))]
 

@@ -164,7 +164,7 @@ class Envelope:
         return self._record("Envelope", fields)
 
     def retyped(self, earlier: avro.Schema) -> list[str]:
-        """Returns the row's fields whose type differs in `earlier`, which is an older value schema of the topic."""
+        """Returns the names of the row's fields whose type has changed since the topic's older schema `earlier`."""
         try:
             old = {each["name"]: each["type"][1] for each in earlier["fields"][0]["type"][1]["fields"]}
         except (LookupError, TypeError):
@@ -193,7 +193,7 @@ class Envelope:
         return json.dumps(msgspec.to_builtins({name: row[name] for name in self._key})) if row and self._key else ""
 
     def records(self, change: Change) -> list[NewRecord]:
-        """Returns the records of `change`. The same change always gives the same records. Raises RowError."""
+        """Converts a row change to bus records. The same change always gives the same records. Raises RowError."""
         return list(self._records(change))
 
     def _records(self, change: Change) -> Iterator[NewRecord]:

@@ -36,7 +36,7 @@ async def load(process: Process, database: DatabaseDefined) -> list[TableProgres
 
 
 async def store(process: Process, name: str, tables: Iterable[TableProgress]) -> None:
-    """Stores a checkpoint of the database `name`. Raises BusError."""
+    """Stores how far the row changes of each table of the database `name` have been published. Raises BusError."""
     event, topic = DatabaseRowsPublished(database=name, tables=list(tables)), topic_of(name).name
     record = publisher.record_of(event, source=f"/mysql/{name}", clock=process.clock, topic=topic)
     await process.require_bus().publish([record])

@@ -51,7 +51,7 @@ class _Reached(Exception):  # noqa: N818 (no error)
 
 
 class _UnknownPrepareError(Exception):
-    """The log must be read from an earlier position: the PREPARE of an XA transaction is before the part read."""
+    """The PREPARE of an XA transaction is before the position at which reading began, so reading must begin earlier."""
 
 
 class _Subscriber:
@@ -68,7 +68,7 @@ class _Subscriber:
         """The table's columns at the time of its last event."""
 
     def needs(self, gtid: Gtid) -> bool:
-        """Whether the changes of a transaction are still to be published."""
+        """Whether the row changes of the transaction `gtid` still have to be published for this subscription."""
         return not self.error and self.gtid is not None and gtid.sequence > self.gtid.sequence
 
     def progress(self) -> TableProgress:
@@ -103,7 +103,7 @@ async def run(process: Process, database: DatabaseDefined, keys: Keys) -> None:
 
 
 class Publisher:
-    """Reads a database's `log` from the last checkpoint on, and publishes the row changes of subscribed tables."""
+    """Publishes the row changes of subscribed tables. It reads the database's log from the last checkpoint on."""
 
     def __init__(self, process: Process, database: DatabaseDefined, keys: Keys, log: Log) -> None:
         self._process = process
@@ -370,9 +370,9 @@ def _size(record: NewRecord) -> int:
 def _changes(
     needing: dict[Name, _Subscriber], events: Iterable[bytes] | None
 ) -> Iterator[tuple[Name, tuple[Table, str, Row | None, Row | None] | RowError]]:
-    """Yields the row changes in one transaction's binlog `events`, for the tables in `needing` only.
+    """Yields (table name, row change) for the binlog `events` of one transaction.
 
-    Each item is (table name, change). If a change cannot be read, a RowError takes its place.
+    Only the tables that are keys of `needing` are included. An unreadable change is replaced by a RowError.
     """
     if events is None:
         unknown = RowError("an XA transaction was prepared before the log begins, and may have changed this table")

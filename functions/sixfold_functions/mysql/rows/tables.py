@@ -60,7 +60,7 @@ class Table(NamedTuple):
 
 
 def name_of(table_map: bytes) -> Name:
-    """Returns the schema's name and the table's name from a table map."""
+    """Returns (schema name, table name) from a table map event of the binlog."""
     return _name(table_map[_BODY])[0]
 
 
@@ -178,7 +178,7 @@ def _string_reader(code: int, detail: bytes, collation: int) -> Reader:
 
 
 class RowReader:
-    """Reads the rows of one version of a table. Get it with `reader_of`."""
+    """Decodes the binlog rows of one version of a table. The function `reader_of` creates such a reader."""
 
     def __init__(self, body: bytes, period: tuple[str, ...]) -> None:
         found = _Description(body)
@@ -194,7 +194,10 @@ class RowReader:
         )
 
     def changes(self, event: bytes) -> Iterator[tuple[Row | None, Row | None]]:
-        """Yields each row of `event` before and after its change; None where it does not exist. Raises RowError."""
+        """Yields (old row, new row) for each row that the binlog event `event` changes. Raises RowError.
+
+        The old row is None for an insert. The new row is None for a delete.
+        """
         data, kind = event[_BODY], event[4]
         count, at = read_length(data, 0)
         size, everything = (count + 7) // 8, (1 << count) - 1
@@ -211,7 +214,11 @@ class RowReader:
                 yield before, after
 
     def _row(self, data: bytes, at: int, size: int) -> tuple[Row | None, int]:
-        """Reads one row image. The row is None if it is a history row of a table with system versioning."""
+        """Reads one row of a binlog event from `data`, at the position `at`. Returns (row, position after it).
+
+        `size` is the length of the row's NULL bitmap in bytes. The row is None if it is a history row of a table with
+        system versioning.
+        """
         nulls = int.from_bytes(data[at : at + size], "little")
         at += size
         row: Row = {}

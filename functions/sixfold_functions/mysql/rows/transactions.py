@@ -145,7 +145,7 @@ class Transaction(NamedTuple):
 
 
 class Assembler:
-    """Collects the transactions in a binlog, with the rows of the tables `names`."""
+    """Groups binlog events into transactions. Keeps only the row changes of the tables that it was given."""
 
     def __init__(self, names: Collection[Name], keys: Keys, folder: Path) -> None:
         self._names = names
@@ -157,7 +157,10 @@ class Assembler:
         """Ids of the tables whose rows are kept."""
 
     def add(self, event: bytes) -> Transaction | None:
-        """Adds the next event. If it ends a transaction, returns that. The result is valid until the next call."""
+        """Adds the next binlog event. Returns the transaction that this event completes, or None.
+
+        The transaction is valid only until the next call.
+        """
         kind = event[4]
         if kind == binlog.GTID:
             self._spool.close()

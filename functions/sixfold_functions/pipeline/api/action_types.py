@@ -67,7 +67,7 @@ def key_of(type_id: Mapping[str, str]) -> str:
 
 
 def find(known: Catalog, type_id: Mapping[str, str]) -> Document | None:
-    """Returns the type of an action or a rule, or None."""
+    """Returns the definition of the action type or rule type `type_id`, built-in or custom; None if it is unknown."""
     return PROVIDED.get(key_of(type_id)) or known.all("actiontype").get(key_of(type_id))
 
 

@@ -70,7 +70,10 @@ async def credentials_of(process: Process, job: str) -> dict[str, str]:
 
 
 def key_of(run: Run, artifact: str) -> str:
-    """Returns the S3 key of an input or output artifact of an action's run. All jobs of the run use the same key."""
+    """Returns the S3 key of an input or output artifact of `run`, which is one run of a pipeline action.
+
+    If the run consists of several jobs, they all use the same key.
+    """
     return f"{run.id}/{artifact}"
 
 
@@ -104,10 +107,10 @@ class _Store:
         """Cache of the digests of inputs that were converted to zip. One download makes many requests."""
 
     async def signer(self, access_key: str, session_token: str | None) -> tuple[str, Principal] | None:
-        """Returns the secret key and principal for a pipeline job's access key, or None. Implements `Signer`.
+        """Returns the secret key and the principal for a pipeline job's access key; None if the credentials are wrong.
 
-        The session token is checked here already, so that only a job's worker can make the gateway search the history
-        of executions.
+        This method implements the interface `Signer`. It checks the session token early, so that only a job's worker
+        can make the gateway search the history of executions.
         """
         job = _ACCESS_KEY.fullmatch(access_key)
         if job is None or session_token is None:
@@ -161,7 +164,7 @@ class _Store:
         return FileResponse(self._process.objects.folder / digest, media_type="application/zip", headers=headers)
 
     async def _multipart(self, request: Request, target: Path) -> Response:
-        """Answers a call of a multipart upload. A new upload of an output replaces the previous one."""
+        """Answers a request of an S3 multipart upload to the file `target`. A new upload replaces an older one."""
         query, key = request.query_params, f"{target.parent.name}/{target.name}"
         uploads = target.with_name(f"{target.name}.parts")
         if "uploads" in query:

@@ -51,7 +51,7 @@ def roles_of(pipeline: Document) -> list[str]:
 def take_secrets(pipeline: Document, known: Catalog, stored: Mapping[str, str]) -> dict[str, str]:
     """Replaces the secret values in the actions of a validated `pipeline` with `****`.
 
-    Returns the real secrets of the custom actions. Their keys are made by `secret_name`.
+    Returns the real secrets of the custom actions, by the names that the function `secret_name` gives them.
     """
     secrets = {}
     for stage in pipeline["stages"]:
@@ -81,7 +81,10 @@ def secret_name(stage: str, action: str, type_id: Mapping[str, str], key: str) -
 
 
 def check(pipeline: Document, known: Catalog, region: str) -> None:
-    """Raises AwsError for the first error in a declaration. Apply `with_defaults` first."""
+    """Raises AwsError for the first error in a pipeline's declaration.
+
+    The function `with_defaults` must have filled in the declaration's defaults.
+    """
     _check_stages(pipeline["stages"])
     _check_type(pipeline)
     _once(_STRUCTURE, "Variable name '{}' is used more than once", _names(pipeline.get("variables", ())))
@@ -187,7 +190,10 @@ class _Scope:
         self._namespaces = ["codepipeline", "variables"]
 
     def add_stage(self, stage: Document) -> None:
-        """Checks a stage, and adds its artifacts and namespaces. Raises AwsError."""
+        """Checks a stage of a pipeline, and records the output artifacts and variable namespaces of its actions.
+
+        Raises AwsError if the stage is invalid.
+        """
         for rule in _rules(stage, "beforeEntry"):
             self._check("Rule", rule, rule["ruleTypeId"])
         for order in sorted({each["runOrder"] for each in stage["actions"]}):

@@ -23,7 +23,7 @@ _TRY_AGAIN = "Make sure you are using the correct name for the {}, and then try 
 
 
 def _execution_id(request: Request, pipeline: str, *parts: str) -> str:
-    """Returns an execution id that is the same for a repeated call.
+    """Returns the id for a pipeline execution. A repeated API call gets the same id.
 
     A pipeline that is deleted and created again gets different ids.
     """
@@ -66,7 +66,7 @@ async def _start(request: Request) -> Result:
 
 
 def _action(request: Request, stages: list[Stage]) -> Action:
-    """Returns the action that the call names. Raises AwsError."""
+    """Finds the pipeline action in `stages` that the API request names. Raises AwsError if there is none."""
     pipeline, stage, name = (request.given[each] for each in ("pipelineName", "stageName", "actionName"))
     actions = next((each.actions for each in stages if each.name == stage), None)
     if actions is None:

@@ -1,7 +1,8 @@
-"""The function that invokes Lambda actions and LambdaInvoke rules.
+"""The function that invokes a pipeline's Lambda actions and LambdaInvoke rules.
 
 It calls Lambda's API in the gateway synchronously. So the job's credentials are never written to a topic, and an error
-fails the run at once. Source of the event: AWS CodePipeline User Guide, "AWS Lambda invoke action reference".
+fails the action or rule at once. Source of the payload's format: AWS CodePipeline User Guide, "AWS Lambda invoke action
+reference".
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ _MEMBERS = ("actionConfiguration", "inputArtifacts", "outputArtifacts", "artifac
 
 
 class InvocationError(errors.SixfoldError):
-    """The function does not exist, or has failed."""
+    """The Lambda function that a pipeline invokes does not exist, or has failed."""
 
 
 @function(

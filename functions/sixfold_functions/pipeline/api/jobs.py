@@ -38,9 +38,10 @@ _SALT_CHARS = 8
 
 
 async def data_of(process: Process, execution: Execution, run: Run, region: str) -> Document:
-    """Returns what a job worker needs to do the job of `run`, as CodePipeline's `JobData`.
+    """Returns what a job worker needs to perform a pipeline action, as CodePipeline's `JobData`.
 
-    It includes the job's credentials and the values of secret configuration properties.
+    `run` is the action's run in `execution`. The result includes the job's credentials and the values of secret
+    configuration properties.
     """
     assert run.job is not None, f"run {run.id} has no job"
     action = execution.action_of(run)
@@ -76,7 +77,7 @@ async def _nonce(process: Process, job: str, salt: str) -> str:
 
 
 def _open_deliveries(_process: Process) -> dict[str, float]:
-    """Creates the empty map from a job's id to the monotonic time when a worker last received that job."""
+    """Creates an empty dictionary: for each job id, the monotonic time when the job was last given to a worker."""
     return {}
 
 
@@ -121,9 +122,9 @@ async def _poll(request: Request) -> Result:
 
 
 async def _admit(process: Process, execution: Execution, run: Run, type_key: str) -> bool:
-    """Returns whether the pipeline may use the custom action type `type_key`, so that a worker may get the job.
+    """Returns whether the pipeline may use the custom action type `type_key`. Only then may a worker get the job.
 
-    If it may not, reports `run` as failed. Only pipelines from a `pipeline.yaml` are checked.
+    If the pipeline may not, reports `run` as failed. Only pipelines from a `pipeline.yaml` are checked.
     """
     if not execution.in_file:
         return True
@@ -139,7 +140,10 @@ async def _admit(process: Process, execution: Execution, run: Run, type_key: str
 
 
 async def _job(request: Request, quote: str = "") -> tuple[Execution, Run]:
-    """Checks the caller's permission, and returns the execution and the run of the call's `jobId`. Raises AwsError."""
+    """Checks the caller's permission, and finds the job in the request parameter `jobId`. Raises AwsError.
+
+    Returns the pipeline execution and the run of the action that the job belongs to.
+    """
     await request.allow("*")
     job = request.given["jobId"]
     found = artifact_store.find_job(await client.history(request.process), job)

@@ -56,9 +56,10 @@ def _is_trusted(directory: iam.Directory, arn: str, pipeline: Document, now_s: f
 
 
 async def _define(request: Request, change: str, pipeline: Document, *changes: Change) -> Document:
-    """Stores a pipeline, and returns its declaration.
+    """Creates or updates a pipeline, and returns its declaration. `change` is "create" or "update".
 
-    Tags, versions and secrets are stored first, so that a crash never leaves an incomplete pipeline.
+    `changes` are the catalog changes for its tags and old versions. They and the secrets are stored before the
+    pipeline, so that a crash never leaves an incomplete pipeline.
     """
     name = pipeline["name"]
     stored = secret_files.read(request.process, name) if change == "update" else {}

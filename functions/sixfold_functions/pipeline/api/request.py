@@ -48,8 +48,8 @@ _UNRECORDED = frozenset(
 class Request(iam.ApiCall):
     """One call of CodePipeline's API, with its caller and the catalog of pipelines.
 
-    An operation must check the permission with `allow` before it reveals anything. It makes changes with `commit` and
-    `send`.
+    An operation must check the permission with the method `allow` before it reveals anything. It makes changes with the
+    methods `commit` and `send`.
     """
 
     def __init__(self, gateway: Gateway, call: Call, recorder: iam.Recorder, known: catalog.Catalog) -> None:
@@ -66,22 +66,29 @@ class Request(iam.ApiCall):
         return member not in _UNRECORDED
 
     def arn(self, resource: str) -> str:
-        """Returns an ARN for a response, with the caller's region. For policies, use `catalog.arn_of`."""
+        """Returns the ARN of `resource` for an API response, with the caller's region.
+
+        For policy checks, use the function `catalog.arn_of` instead.
+        """
         return f"arn:aws:codepipeline:{self.region}:{account.ACCOUNT}:{resource}"
 
     def tags_of(self, resource: str) -> Mapping[str, str]:
-        """Returns the tags of a resource: a pipeline's name, `actiontype:KEY` or `webhook:NAME`."""
+        """Returns the tags of `resource`, which is either a pipeline's name, `actiontype:KEY` or `webhook:NAME`."""
         tags: Mapping[str, str] = self.known.all("tags").get(resource, {}).get("tags", {})
         return tags
 
     async def allow_resource(self, resource: str, *parts: str, action: str = "") -> None:
-        """Checks that the caller may perform `action` on `resource`. `parts` name a pipeline's stage or action."""
+        """Checks that the caller may perform the IAM action `action` on `resource`, such as a pipeline.
+
+        `parts` narrow the resource to one stage of the pipeline, or to one action in a stage.
+        """
         await self.allow(catalog.arn_of("/".join((resource, *parts))), action=action, tags=self.tags_of(resource))
 
     async def pipeline(self, name: str, *parts: str) -> Declaration:
         """Checks the caller's permission for the pipeline `name`, and returns the pipeline.
 
-        With `parts`, checks the permission for that stage or action. Raises AwsError if the pipeline does not exist.
+        `parts` can name a stage, or a stage and an action; the permission is then checked for that stage or action.
+        Raises AwsError if the pipeline does not exist.
         """
         await self.allow_resource(name, *parts)
         if name not in self.known.declarations:
@@ -98,9 +105,9 @@ class Request(iam.ApiCall):
     async def send(
         self, request: PipelineDefined | PipelineTriggered | PipelineSignalled | ActionReported
     ) -> client.History:
-        """Records the API call in the audit trail, sends `request` to `pipeline.advance`, and waits for the reply.
+        """Records the API call in the audit trail, sends `request`, and waits for the reply.
 
-        Raises client.RefusedError.
+        The function `pipeline.advance` handles the request. Raises client.RefusedError.
         """
         await self.record(noted=self.noted)
         return await client.send(self.process, request)
@@ -110,6 +117,6 @@ Operation = Callable[[Request], Awaitable[Result]]
 
 
 def check_room(existing: Sized, limit: int, what: str) -> None:
-    """Raises AwsError if no further resource of a kind may be created."""
+    """Raises AwsError if the number of `existing` resources has reached `limit`. `what` names them in the message."""
     if len(existing) >= limit:
         raise AwsError("LimitExceededException", f"There are {len(existing)} {what}, which is the limit; delete one")

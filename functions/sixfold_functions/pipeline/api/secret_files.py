@@ -31,7 +31,7 @@ def read(process: Process, owner: str) -> dict[str, str]:
 
 
 async def write(process: Process, owner: str, values: Mapping[str, str]) -> None:
-    """Replaces the secrets of a pipeline or a webhook. Without values, it deletes them."""
+    """Replaces the secrets of `owner`, a pipeline or a webhook, by `values`. If `values` is empty, deletes them."""
     path = _path(process, owner)
     if values:
         private_files.make_folder(path.parent)

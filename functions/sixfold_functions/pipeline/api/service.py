@@ -66,9 +66,9 @@ async def _run(request: Request) -> Result:
 
 
 def _violations(shape: StructureShape, call: Call) -> Iterator[Violation]:
-    """Yields the violations of the API model in CodePipeline's words.
+    """Yields each way in which the call's parameters violate the API model, worded as AWS CodePipeline does.
 
-    Values are left out, as at AWS; some of them are secrets.
+    As at AWS, the messages omit the parameters' values, because some of them are secrets.
     """
     for each in validation.violations(shape, call.parameters):
         if setting := _SETTING.fullmatch(each.path):

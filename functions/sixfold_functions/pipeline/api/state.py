@@ -81,7 +81,10 @@ def _in_stage(execution: Execution, status: str) -> Document:
 
 
 def _stage_state(stage: Stage, execution: Execution | None) -> Document:
-    """Returns a stage's status as fields of CodePipeline's `StageState`. `execution` is the last one to enter it."""
+    """Returns a stage's status as fields of CodePipeline's `StageState`.
+
+    `execution` is the last pipeline execution that entered the stage.
+    """
     if execution is None or stage.name not in execution.stages:
         return {"actionStates": [{"actionName": each.name} for each in stage.actions]}
     state, runs = execution.stages[stage.name], execution.current(stage.name)
@@ -217,7 +220,10 @@ async def _list_runs(request: Request) -> Result:
 
 
 def _detail(execution: Execution, run: Run, region: str) -> Document:
-    """Describes `run` with the fields of both AWS structures `ActionExecutionDetail` and `RuleExecutionDetail`."""
+    """Describes one run of a pipeline action or rule for AWS's API.
+
+    The result has the fields of both AWS structures, `ActionExecutionDetail` and `RuleExecutionDetail`.
+    """
     action = execution.action_of(run)
     type_id = msgspec.to_builtins(action.action_type_id)
 

@@ -14,7 +14,7 @@ TAGS_MAX = 50
 
 
 def listed(tags: Mapping[str, str]) -> list[dict[str, str]]:
-    """Returns tags as the list that responses use."""
+    """Converts tags to the list of `{"key": …, "value": …}` objects that API responses contain."""
     return [{"key": key, "value": value} for key, value in tags.items()]
 
 
@@ -43,9 +43,9 @@ def _with_given(request: Request, resource: str, what: str, kept: Mapping[str, s
 
 
 async def _resource(request: Request) -> str:
-    """Checks that the caller may access `resourceArn`, and returns the part of that ARN after the account.
+    """Checks the caller's permission for the ARN in the request's parameter `resourceArn`.
 
-    Raises AwsError if the resource does not exist.
+    Returns the part of the ARN after the account id. Raises AwsError if the resource does not exist.
     """
     arn = request.given["resourceArn"]
     owner, resource = arn.split(":", 5)[4:]

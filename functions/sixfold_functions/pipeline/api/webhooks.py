@@ -193,7 +193,11 @@ async def _receive(process: Process, request: requests.Request) -> Response:
 
 
 def _delivery(process: Process, definition: Document, request: requests.Request, body: bytes) -> str:
-    """Authenticates the sender. Returns a delivery id, which is the same for a repeated request. Raises Problem."""
+    """Authenticates the sender of a webhook request, and returns an id for this delivery.
+
+    A repeated delivery gets the same id if it is signed or has GitHub's delivery header. Raises Problem (HTTP 403) if
+    the authentication fails.
+    """
     if definition["authentication"] == "GITHUB_HMAC":
         secret = secret_files.read(process, f"webhook:{definition['name']}").get(_SECRET, "").encode()
         algorithm = "sha256" if _SIGNATURES["sha256"] in request.headers else "sha1"

@@ -99,7 +99,8 @@ async def unpack(
 ) -> list[str]:
     """Creates the folder `target` with the files of an artifact. Raises ArtifactError.
 
-    A commit becomes a working copy; see `GitRepositories.checkout` for the options and the result.
+    If the artifact is a git commit, the folder is a working copy, and the result lists the submodules that stay empty.
+    The method `GitRepositories.checkout` explains the options `shared` and `submodules`.
     """
     with _translated():
         if artifact.format == "git":

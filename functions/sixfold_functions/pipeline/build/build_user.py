@@ -1,7 +1,8 @@
-"""Runs each build as a separate Unix user if this process is root, and the build has a container or no sandbox.
+"""Runs builds as separate Unix users, one for each build, if this process is root.
 
-The user has no name and no privileges. It can read only what every local user can read, and it cannot access the data
-folder. The files of its build are in a separate folder (`FOLDERS`). When the build ends, all its processes are killed.
+This applies to builds in a container and to builds without a sandbox. The user has no name and no privileges. It can
+read only what every local user can read, and it cannot access the data folder. The files of its build are in a separate
+folder below `/var/lib/sixfold-builds`. When the build ends, all its processes are killed.
 
 Source: setpriv(1) of util-linux; kill(2) (process id -1); systemd, "Users, Groups, UIDs and GIDs" (special ranges).
 """
@@ -47,7 +48,7 @@ class BuildUser:
         return ("setpriv", *own, "--no-new-privs", "--inh-caps=-all", "--bounding-set=-all", "--")
 
     def own(self) -> None:
-        """Makes the user the owner of its folder and everything in it. Does not follow links."""
+        """Makes the build's Unix user the owner of that user's folder and all its contents. Does not follow links."""
         os.chown(self.folder, self.uid, self.uid)
         for _, inner, files, descriptor in os.fwalk(self.folder):
             for name in (*inner, *files):
@@ -59,7 +60,7 @@ class BuildUser:
         subprocess.run(kill, check=False, capture_output=True, stdin=subprocess.DEVNULL)
 
     def clear(self) -> None:
-        """Kills all processes of the user and deletes its folder."""
+        """Kills all processes of the Unix user that runs this build, and deletes that user's folder."""
         self.end()
         folders.remove(self.folder)
 
@@ -76,8 +77,8 @@ def unprotected() -> str:
 async def lent(*, container: bool) -> AsyncIterator[BuildUser | None]:
     """Reserves a separate Unix user for one build, for the duration of the `with` block.
 
-    Yields None if the build has a sandbox, or if separate users are not possible. Raises BuildUserError if all users are
-    in use.
+    Yields None if the build runs in a sandbox instead, or if this process cannot switch to another user. Raises
+    BuildUserError if all users are in use.
     """
     no_sandbox = await asyncio.to_thread(sandbox.missing)
     if not (container or no_sandbox) or not _is_possible():

@@ -105,7 +105,7 @@ class Build:
     async def result(self, again: Callable[[ActionReported], Awaitable[None]]) -> ActionReported:
         """Runs the build and returns its result. If the build has already finished, returns the stored result.
 
-        If an earlier start of the build was interrupted, it calls `again` before it runs the build.
+        If an earlier run of the build was interrupted, the callback `again` gets a progress report before the new run.
         """
         folder = self._folder
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -135,7 +135,7 @@ class Build:
             return report
 
     async def clear(self) -> None:
-        """Removes what an interrupted start has left: processes, a container and files."""
+        """Removes the processes, the container and the files that an interrupted attempt of this build has left."""
         if not (self._folder / folders.STARTS).exists():
             return
         await asyncio.to_thread(processes.end_marked, self._work.run)
@@ -245,7 +245,7 @@ class Build:
         opened: contextlib.AsyncExitStack,
         unpacked: asyncio.Event,
     ) -> tuple[Shell, dict[str, str]]:
-        """Starts the shell. Returns it, and the default environment variables, which a build may override."""
+        """Starts the build's shell. Returns the shell and default environment variables, which a build may override."""
         process, work, options = self._process, self._work, self._options
         if options.image:
             # An image's shell is not trusted. It could change `.git/config` while git runs there, outside the container.
@@ -333,7 +333,8 @@ class Build:
     async def _phases(self, shell: Shell, spec: Buildspec) -> tuple[str, dict[str, str], Buildspec]:
         """Runs the phases of the buildspec `spec` in order.
 
-        Returns the message of the first failure (or ""), the output variables, and `spec` with `$NAME` expanded.
+        Returns three values: the message of the first failure (empty if none), the output variables, and a copy of
+        `spec` in which variables such as `$NAME` are replaced by their values.
         """
         failure = ""
         for phase in spec.phases:

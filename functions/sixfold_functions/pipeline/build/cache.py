@@ -57,7 +57,7 @@ class Cache:
         """The cache folders to try, by ref. The build's own ref comes first."""
 
     async def restore(self) -> None:
-        """Copies the cached paths into the build's folder, except those that the commit has."""
+        """Copies the cached paths into the build's folder. Skips paths that already exist in the checked-out commit."""
         for scope, entry in self._entries.items():
             entry.parent.mkdir(mode=0o700, exist_ok=True)
             async with _lock(entry).held(self._process.clock):
@@ -85,7 +85,10 @@ class Cache:
         return count
 
     async def store(self) -> None:
-        """Moves the paths out of the build's folder into its cache. The build's processes must have ended."""
+        """Moves the files and folders to be cached from the build's folder into the cache.
+
+        The build's processes must have ended.
+        """
         if not await self._is_on_its_ref():
             self._log.line("the cache is not stored, because this commit is not on its branch")
             return

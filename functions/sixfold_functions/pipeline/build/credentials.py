@@ -76,9 +76,9 @@ async def lent(
 ) -> AsyncIterator[dict[str, str]]:
     """Gives a build the credentials of its role. Yields the environment variables that AWS's SDKs need.
 
-    The variables say where the gateway and the credentials are. There are none if the action `work` has no role, or if
-    no gateway uses this data folder. `init` is a process in the build's sandbox or container. Raises CredentialsError
-    or permission.DeniedError.
+    The variables say where the gateway and the credentials are. There are no variables if the pipeline action (`work`)
+    has no role, or if no gateway uses this data folder. `init` is the id of a process in the build's sandbox or
+    container. Raises CredentialsError or permission.DeniedError.
     """
     inside, url = isolation.inside / _FOLDER, system_file.gateway_url(process.data_dir)
     if not (work.role_arn and url):
@@ -143,7 +143,10 @@ def _write(folder: int, name: str, content: bytes) -> None:
 
 @contextlib.asynccontextmanager
 async def _relayed(process: Process, url: str, pid: int) -> AsyncIterator[str]:
-    """Relays connections from the build's process `pid` to the gateway at `url`. Yields the URL for `pid` to use."""
+    """Relays connections from a build to the gateway at `url`. Yields the URL to which the build must connect.
+
+    `pid` is the id of the build's process.
+    """
     gateway = urlsplit(url)
     port = gateway.port or 80
     source = (SOURCE_ADDRESS, 0) if gateway.hostname == "127.0.0.1" else None

@@ -1,7 +1,8 @@
-"""Where builds keep their files, how these are measured, and when they are deleted.
+"""Manages the folders of builds: where they are, how their size is measured, and when they are deleted.
 
-Each run has the folder `<data_dir>/pipeline/builds/<run>/` with `log`, `starts`, `tests.json` and `result.json`. During
-the build, `files/` holds the files that its commands can change. Nothing in there is trusted: any path may be a link.
+Each run has the folder `<data_dir>/pipeline/builds/<run>/` with the files `log`, `starts`, `tests.json` and
+`result.json`. During the build, the subfolder `files/` holds the files that the build's commands can change. Nothing in
+`files/` is trusted: any path may be a link.
 """
 
 from __future__ import annotations
@@ -54,7 +55,10 @@ def _top(data_dir: Path) -> Path:
 
 
 def within(top: Path, path: Path) -> Path | None:
-    """Returns `path` with all links resolved; None if it is then outside `top`. It need not exist."""
+    """Returns `path` with all symbolic links resolved; None if the result is outside the folder `top`.
+
+    The path need not exist.
+    """
     try:
         resolved = path.resolve()
     except (OSError, RuntimeError, ValueError):  # a loop of links, or a null character
@@ -63,7 +67,10 @@ def within(top: Path, path: Path) -> Path | None:
 
 
 def size_of(folder: Path, bytes_max: int) -> int:
-    """Returns the disk space of a folder's content, at least one block for each name. Stops beyond `bytes_max`."""
+    """Returns the disk space that a folder's content uses, in bytes. Each entry counts as at least one block.
+
+    Stops counting once the total exceeds `bytes_max`.
+    """
     total, waiting, linked = 0, [str(folder)], set()
     while waiting and total <= bytes_max:
         with contextlib.suppress(OSError), os.scandir(waiting.pop()) as entries:
@@ -99,7 +106,7 @@ def write(path: Path, content: bytes) -> None:
 
 
 async def in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """Runs `work` in a thread. If cancelled, waits for its end, so that its folder can then be deleted."""
+    """Runs `work` in a thread. If cancelled, first waits for the thread, so that the folder it uses can be deleted."""
     running = asyncio.create_task(asyncio.to_thread(work, *args, **kwargs))
     try:
         return await asyncio.shield(running)

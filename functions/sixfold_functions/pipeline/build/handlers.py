@@ -100,7 +100,7 @@ async def build(request: BuildRequested, ctx: Context) -> None:
 class _Pruned:
     """The time when this process last deleted old builds.
 
-    It deletes them after a build, so an idle system needs no timer.
+    The deletion runs after builds, so an idle system needs no timer.
     """
 
     process: Process

@@ -46,7 +46,7 @@ class BuildLog:
         return text
 
     def write(self, data: bytes) -> None:
-        """Adds output. A secret is also masked if it arrives in parts."""
+        """Appends output to the build's log and masks secrets in it, even a secret that is split across calls."""
         data = self._held + data
         for secret in self._secrets:
             data = data.replace(secret, _MASK)
@@ -82,7 +82,10 @@ class BuildLog:
 
 
 def start_of_partial(data: bytes, wanted: bytes) -> int:
-    """Finds an incomplete `wanted` at the end of `data`. Returns its start index, or `len(data)` if there is none."""
+    """Finds where `data` ends with only the first bytes of `wanted`.
+
+    Returns the index in `data` at which these bytes start, or `len(data)` if there are none.
+    """
     start = max(0, len(data) - len(wanted) + 1)
     while (start := data.find(wanted[:1], start)) >= 0:
         if wanted.startswith(data[start:]):
@@ -94,10 +97,10 @@ def start_of_partial(data: bytes, wanted: bytes) -> int:
 async def follow(
     process: Process, run: str, *, until: Callable[[], Awaitable[bool]] | None = None
 ) -> AsyncIterator[bytes]:
-    """Yields the log of a run from its beginning. Raises UsageError if `run` is not an id.
+    """Yields the log of the build with the id `run`, from its beginning. Raises UsageError for an invalid id.
 
-    Without `until`, it yields what is there now. Otherwise it waits for more until the build has a result, or until
-    `until` returns True. A build that has not begun, or whose log was deleted, has an empty log.
+    If `until` is None, yields only what the log contains now. Otherwise waits for more until the build has a result or
+    `until()` returns True. A build that has not begun, or whose log was deleted, has an empty log.
     """
     folder, offset = folders.of_run(process.data_dir, run), 0
     while True:
@@ -130,7 +133,7 @@ def end_of(data_dir: Path, run: str, bytes_max: int) -> bytes:
 
 
 def tests_of(process: Process, run: str) -> Tests | None:
-    """Returns the results in the JUnit reports of a run; None if it has none."""
+    """Returns the test results from the JUnit reports of the build with the id `run`; None if there are no results."""
     try:
         return msgspec.json.decode((folders.of_run(process.data_dir, run) / folders.TESTS).read_bytes(), type=Tests)
     except FileNotFoundError:

@@ -23,7 +23,7 @@ def marked(run: str) -> list[int]:
 
 
 def end_marked(run: str) -> None:
-    """Kills all processes of a build. They are recognized by the id `run` in their environment variables."""
+    """Kills all processes of the build with the id `run`. Finds them by this id in their environment variables."""
     # Repeat until none is found: a process that was just being forked may have been missed. A zombie has no environment.
     while send(marked(run), signal.SIGKILL):
         pass

@@ -40,7 +40,7 @@ class ShellError(errors.SixfoldError):
 
 
 class Shell:
-    """The shell of one build. After `close`, nothing that it started is left."""
+    """The shell of one build. The method `close` ends all processes that the shell has started."""
 
     def __init__(self, isolation: Isolation, log: BuildLog) -> None:
         self._isolation = isolation
@@ -187,9 +187,10 @@ class Shell:
         return answer
 
     async def _read(self, source: int) -> None:
-        """Reads the shell's output from the pipe `source`, and writes it to the log.
+        """Reads the shell's output from the pipe `source`, and writes it to the build's log.
 
-        Exit codes and values, which follow a marker, go to a queue instead. When the pipe closes, None is queued.
+        The shell also prints exit codes and other values for Sixfold, each after a random marker string. These go to a
+        queue and not to the log. When the pipe closes, None is added to the queue.
         """
         # Avoid `connect_read_pipe`: uvloop 0.24 closes its descriptor twice, which can close another thread's file.
         loop, readable, marker, data = asyncio.get_running_loop(), asyncio.Event(), self._marker.encode(), b""

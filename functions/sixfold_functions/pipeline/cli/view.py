@@ -26,7 +26,10 @@ _KINDS = (model.BEFORE_ENTRY, model.ACTION, model.ON_SUCCESS, model.ON_FAILURE)
 
 
 class ActionView(msgspec.Struct, kw_only=True):
-    """What the command line shows for an action or a rule, and its newest run. `status` is empty if it never ran."""
+    """What the command line shows for a pipeline's action or rule, including the newest run.
+
+    The field `status` is empty if the action or rule never ran.
+    """
 
     name: str
     provider: str
@@ -46,7 +49,7 @@ class ActionView(msgspec.Struct, kw_only=True):
 
 
 class StageView(msgspec.Struct, kw_only=True):
-    """A stage. `status` is empty if the execution has not entered it."""
+    """A pipeline stage as the CLI shows it. The field `status` is empty if the execution has not entered the stage."""
 
     name: str
     status: str

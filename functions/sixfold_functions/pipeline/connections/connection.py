@@ -31,7 +31,7 @@ _TOKEN = re.compile(r"[!-~]{1,4096}")
 
 
 class Connection(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
-    """Connects a repository at GitHub or Bitbucket to its local mirror. The catalog stores it under `repository`."""
+    """The link between a repository at GitHub or Bitbucket and its local mirror. It is stored by the mirror's name."""
 
     repository: str
     """Name of the local mirror."""
@@ -101,9 +101,10 @@ async def find(process: Process, repository: str) -> Connection | None:
 async def connect(
     process: Process, provider: Provider, remote: str, token: str, *, name: str, url: str, api_url: str, forks: bool
 ) -> tuple[Connection, Secrets]:
-    """Creates a connection and fills its mirror, or changes an existing one. Starts no pipeline.
+    """Creates or changes a connection to a GitHub or Bitbucket repository. Starts no pipeline.
 
-    Empty `name`, `url` and `api_url` have their defaults. Raises UsageError and GitError.
+    Also updates the local mirror of the repository. If `name`, `url` or `api_url` is empty, its default is used. Raises
+    UsageError and GitError.
     """
     if not _REMOTE.fullmatch(remote) or remote.endswith(".git"):
         raise UsageError(f"expected a repository as OWNER/NAME, for example team/web; found {remote[:80]!r}")
@@ -141,7 +142,10 @@ async def connect(
 
 
 async def _check_free(process: Process, wanted: Connection, before: Connection | None) -> None:
-    """Raises UsageError if the connection would overwrite a repository, or if its remote is already connected."""
+    """Checks that the new connection `wanted` to a remote repository conflicts with nothing.
+
+    Raises UsageError if it would overwrite a local repository, or if the remote repository is already connected.
+    """
     name, repositories = wanted.repository, git.open_repositories(process)
     for other in await listed(process):
         if other.repository != name and other.remote.lower() == wanted.remote.lower():
@@ -170,7 +174,11 @@ async def disconnect(process: Process, repository: str) -> Connection:
 
 
 def _checked(option: str, url: str) -> str:
-    """Returns a base URL without its last slash. Raises UsageError if the token would travel unencrypted."""
+    """Validates `url` and returns it without a slash at the end.
+
+    Raises UsageError if it is invalid, or if it uses plain HTTP to another machine, which would expose the access
+    token.
+    """
     try:
         parts = urlsplit(url)
         host = parts.hostname or ""

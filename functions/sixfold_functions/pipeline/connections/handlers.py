@@ -35,9 +35,10 @@ class Seen(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def change_after(seen: Seen | None, reported: RemotePullRequest, digest: str) -> str | None:
-    """Compares a webhook about a pull request with its last known state, and returns the kind of change to publish.
+    """Returns the kind of change to publish after a webhook has `reported` the state of a pull request.
 
-    Returns "" if its commit and state have not changed, and None if the webhook is outdated or repeated.
+    `seen` is the last known state. Returns "" if the pull request's commit and state have not changed, and None if the
+    webhook is outdated or repeated.
     """
     if seen is None:
         return reported.change

@@ -80,7 +80,7 @@ def request_of(connection: Connection, status: CommitStatusPosted) -> tuple[str,
 
 
 def _delay_s(headers: Mapping[str, str], now_s: float) -> float | None:
-    """Returns how long a rate limit lasts; None if the answer names none."""
+    """Returns how many seconds a rate limit lasts, according to the response `headers`. None if they do not say."""
     try:
         if "retry-after" in headers:
             return min(max(int(headers["retry-after"]), 1), WAIT_S_MAX)

@@ -46,7 +46,7 @@ _Time = Annotated[datetime.datetime, msgspec.Meta(tz=True)]
 
 
 class IgnoredError(Exception):
-    """The webhook is valid, but is ignored. The message says why; the provider shows it with the delivery."""
+    """A webhook request is valid, but is ignored. The message says why; the git host shows it in its delivery log."""
 
 
 class _Repository(msgspec.Struct):
@@ -126,7 +126,7 @@ class _Bitbucket(msgspec.Struct):
 
 
 def is_signed(connection: Connection, secret: str, headers: Mapping[str, str], body: bytes) -> bool:
-    """Returns whether the request has the HMAC-SHA256 of its body. Compares in constant time."""
+    """Returns whether a webhook request's signature header is the HMAC-SHA256 of `body`. Compares in constant time."""
     expected = "sha256=" + hmac.new(secret.encode(), body, hashlib.sha256).hexdigest()
     given = headers.get(SIGNATURE_HEADERS[connection.provider], "")
     return hmac.compare_digest(expected.encode(), given.encode(errors="replace"))

@@ -39,11 +39,11 @@ class CredentialSeal(KeySeal):
 
     @classmethod
     def found(cls, facts: Mapping[str, str]) -> Self:
-        """Creates the seal from the parameters `facts` in the root key file. Raises RootKeyError."""
+        """Creates the seal from `facts`, the parameters that are stored in the root key file. Raises RootKeyError."""
         return cls(facts.get("name", ""))
 
     def facts(self) -> Mapping[str, str]:
-        """Returns the name of the credential."""
+        """Returns the parameters to store in the root key file: here only the name of the systemd credential."""
         return {"name": self._name}
 
     def key_from(self, opening: UnsealSecret) -> bytes:
@@ -68,9 +68,9 @@ class CredentialSeal(KeySeal):
         return key
 
     def rotate(self, opening: UnsealSecret) -> CredentialSeal:
-        """Returns an open seal for the second systemd credential, which contains the new root key.
+        """Returns an unlocked seal with the new root key, which it reads from a second systemd credential.
 
-        The name of the credential alternates between `NAME` and `NAME.next`. Raises RootKeyError.
+        Rotations alternate between the credentials `NAME` and `NAME.next`. Raises RootKeyError.
         """
         after = self._name.removesuffix(".next") if self._name.endswith(".next") else f"{self._name}.next"
         made = CredentialSeal(after)
@@ -85,7 +85,7 @@ class CredentialSeal(KeySeal):
 
 
 class KeyFileSeal(KeySeal):
-    """A seal without protection, for development: the root key is stored in the same file as what it encrypts."""
+    """Keeps the root key unprotected, in the same file as the secrets that it encrypts. For development."""
 
     kind = "key-file"
 
@@ -95,7 +95,7 @@ class KeyFileSeal(KeySeal):
 
     @classmethod
     def new(cls) -> Self:
-        """Creates a seal with a new key."""
+        """Creates a seal, the object that protects the root key, with a new random root key."""
         return cls(secrets.token_bytes(KEY_BYTES))
 
     @classmethod
@@ -108,11 +108,11 @@ class KeyFileSeal(KeySeal):
         return {"key": seal.encoded(self._kept)}
 
     def key_from(self, opening: UnsealSecret) -> bytes:
-        """Returns the root key. `opening` is ignored, because this seal needs no secret."""
+        """Returns the root key. The argument is ignored, because a plain key file needs no secret to unlock it."""
         return self._kept
 
     def rotate(self, opening: UnsealSecret) -> KeyFileSeal:
-        """Creates an open seal (the protection of the root key) that uses a new key."""
+        """Returns a new seal (the protection of the root key) with a new random key. The seal is already unlocked."""
         made = self.new()
         made.open(UnsealSecret())
         return made

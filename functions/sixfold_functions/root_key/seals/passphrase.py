@@ -1,4 +1,4 @@
-"""Seal that derives the root key from a passphrase with Argon2id (RFC 9106). The key is not stored."""
+"""Protects the root key with a passphrase: the key is derived from it with Argon2id (RFC 9106), and is not stored."""
 
 from __future__ import annotations
 
@@ -40,7 +40,10 @@ class PassphraseSeal(KeySeal):
 
     @classmethod
     def new(cls, passphrase: str, cost: Cost | None = None) -> Self:
-        """Creates an open seal for a passphrase. Raises RootKeyError if it is too short."""
+        """Creates a seal, which protects the root key file with `passphrase`. The new seal is already unlocked.
+
+        Raises RootKeyError if the passphrase is too short.
+        """
         if len(passphrase) < CHARS_MIN:
             raise RootKeyError(f"the passphrase has {len(passphrase)} characters, expected at least {CHARS_MIN}")
         made = cls(secrets.token_bytes(SALT_BYTES), cost or Cost())
@@ -49,7 +52,10 @@ class PassphraseSeal(KeySeal):
 
     @classmethod
     def found(cls, facts: Mapping[str, str]) -> Self:
-        """Creates an instance from `facts`, the salt and cost parameters in the root key file. Raises RootKeyError."""
+        """Creates the object that derives a key from a passphrase, with the settings stored in the root key file.
+
+        `facts` has these settings: the salt and the cost parameters. Raises RootKeyError if they are invalid.
+        """
         lanes = seal.number(facts, "lanes", 1, LANES_MAX)
         cost = Cost(
             memory_kib=seal.number(facts, "memory_kib", 8 * lanes, MEMORY_KIB_MAX),
@@ -78,5 +84,8 @@ class PassphraseSeal(KeySeal):
         return function.derive(hashlib.sha512(opening.passphrase.encode()).digest())
 
     def rotate(self, opening: UnsealSecret) -> PassphraseSeal:
-        """Creates an open seal for the same passphrase with a new salt, and therefore with a new key."""
+        """Returns a new, unlocked seal (protection of the root key) for the passphrase in `opening`.
+
+        The new seal has a new salt, so the passphrase gives a new key.
+        """
         return self.new(opening.passphrase, self._cost)

@@ -1,7 +1,8 @@
-"""Seal with a PKCS#11 token (HSM). The root key is created in the token and never leaves it.
+"""Protects the root key with a PKCS#11 token (HSM). The key is created in the token and never leaves it.
 
-The key is an AES-256 key, sensitive and not extractable. The token encrypts and decrypts the key set with AES-GCM. It
-is only used when the system is unsealed, when an epoch starts or ends, and when the root key is rotated.
+The key is an AES-256 key, sensitive and not extractable. The token encrypts and decrypts the secrets in the root key
+file with AES-GCM. The token is only used when the system is unsealed, when an epoch starts or ends, and when the root
+key is rotated.
 
 The PKCS#11 module runs in a separate process (`seals/pkcs11_process.py`) with one session and one login. PKCS#11
 modules have one login per process, some are not thread-safe, and a crash must not affect this process. The PIN is read
@@ -53,7 +54,10 @@ class TokenSeal(Seal):
 
     @classmethod
     def found(cls, facts: Mapping[str, str]) -> Self:
-        """Creates an instance from the PKCS#11 parameters `facts` in the root key file. Raises RootKeyError."""
+        """Creates the seal from `facts`, the PKCS#11 settings that the root key file stores.
+
+        Raises RootKeyError if a setting is missing.
+        """
         module, token, key_id = (facts.get(name, "") for name in ("module", "token", "key"))
         if not (module and token and key_id):
             raise RootKeyError("the module, token or key is missing in it; restore the file from its backup")
@@ -90,7 +94,7 @@ class TokenSeal(Seal):
         return self._pin.encode()
 
     def wrap(self, content: bytes, aad: bytes) -> bytes:
-        """Encrypts with AES-256-GCM in the token. Returns IV, ciphertext and tag."""
+        """Encrypts `content` with AES-256-GCM inside the PKCS#11 token. Returns IV, ciphertext and tag, joined."""
         iv = secrets.token_bytes(IV_BYTES)
         return iv + self._ask("encrypt", iv=iv, data=content, aad=aad)
 
@@ -99,7 +103,7 @@ class TokenSeal(Seal):
         return self._ask("decrypt", iv=wrapped[:IV_BYTES], data=wrapped[IV_BYTES:], aad=aad)
 
     def rotate(self, opening: UnsealSecret) -> TokenSeal:
-        """Returns a seal with a new key in the same PKCS#11 token. The old key exists until `forget` is called."""
+        """Returns a seal with a new root key in the same PKCS#11 token. The method `forget` deletes the old key."""
         return self.new(self._module, self._token, self.held().decode())
 
     def forget(self) -> None:

@@ -15,9 +15,10 @@ TAG_BITS = 128
 
 
 def answer(request: Mapping[str, str]) -> dict[str, str]:
-    """Generates, finds, uses or destroys a key in a PKCS#11 token, as `request["do"]` says.
+    """Performs one operation on a key in a PKCS#11 token: generates, finds, uses or destroys the key.
 
-    Returns `{"data": result in base64}`, or `{"problem": message}` after an error.
+    The entry "do" of `request` names the operation. Returns `{"data": result in base64}`, or `{"problem": message}`
+    after an error.
     """
     try:
         import pkcs11  # optional dependency (extra `hsm`)

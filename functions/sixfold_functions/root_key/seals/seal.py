@@ -89,13 +89,13 @@ class Seal(ABC):
 
     @abstractmethod
     def facts(self) -> Mapping[str, str]:
-        """Returns the parameters to store in the root key file."""
+        """Returns the parameters of this seal (the root key's protection) that must be stored in the root key file."""
 
     @abstractmethod
     def open(self, opening: UnsealSecret) -> None:
-        """Unlocks the root key with a secret from `opening`.
+        """Unlocks the root key. `opening` holds the secret that is needed, such as a passphrase or a PIN.
 
-        Raises SealedError if the secret is missing, and RootKeyError if it is found to be wrong.
+        Raises SealedError if the secret is missing, and RootKeyError if the secret turns out to be wrong.
         """
 
     @abstractmethod
@@ -104,7 +104,7 @@ class Seal(ABC):
 
     @abstractmethod
     def unwrap(self, wrapped: bytes, aad: bytes) -> bytes:
-        """Decrypts data from `wrap`. Raises SealedError or RootKeyError."""
+        """Decrypts bytes that the method `wrap` encrypted with the root key. Raises SealedError or RootKeyError."""
 
     @abstractmethod
     def rotate(self, opening: UnsealSecret) -> Seal:
@@ -112,11 +112,11 @@ class Seal(ABC):
 
     @abstractmethod
     def held(self) -> bytes:
-        """Returns a secret with which other processes can open the seal. Raises SealedError."""
+        """Returns the secret with which other processes can unlock the root key. Raises SealedError."""
 
     @abstractmethod
     def status(self) -> SealStatus:
-        """Returns the state of the seal."""
+        """Returns the status of this seal, the mechanism that protects the root key."""
 
     def handed_out(self) -> tuple[str, ...]:
         """Returns the Shamir shares of a new root key; empty for other kinds of seals.
@@ -130,7 +130,7 @@ class Seal(ABC):
 
 
 class KeySeal(Seal):
-    """Base class for seals whose key is in this process's memory while they are open."""
+    """Base class for seals (protections of the root key) that keep the key in this process's memory while unlocked."""
 
     def __init__(self) -> None:
         self._key: bytes | None = None
@@ -151,7 +151,7 @@ class KeySeal(Seal):
         """
 
     def held(self) -> bytes:
-        """Returns the root key, so that other processes can use it too. Raises SealedError if the key is sealed."""
+        """Returns the root key, so that other processes can use it too. Raises SealedError if the key is locked."""
         if self._key is None:
             raise SealedError(f"the root key is sealed; enter its {self.waits_for} with `sixfold kms unseal`")
         return self._key
@@ -162,7 +162,7 @@ class KeySeal(Seal):
         return iv + AESGCM(self.held()).encrypt(iv, content, aad)
 
     def unwrap(self, wrapped: bytes, aad: bytes) -> bytes:
-        """Decrypts data from `wrap`."""
+        """Decrypts data that the method `wrap` has encrypted."""
         key = self.held()
         try:
             return AESGCM(key).decrypt(wrapped[:IV_BYTES], wrapped[IV_BYTES:], aad)
@@ -170,7 +170,7 @@ class KeySeal(Seal):
             raise RootKeyError(f"wrong {self.waits_for or 'key'}, or the file was changed") from error
 
     def status(self) -> SealStatus:
-        """Returns the state of the seal."""
+        """Returns how the root key is protected, whether it is sealed (locked), and which secret unlocks it."""
         return SealStatus(kind=self.kind, sealed=self._key is None, waits_for=self.waits_for)
 
 
@@ -194,7 +194,7 @@ def decoded(facts: Mapping[str, str], name: str, length: int) -> bytes:
 
 
 def number(facts: Mapping[str, str], name: str, least: int, most: int) -> int:
-    """Parses the integer `facts[name]`. Raises RootKeyError unless it is between `least` and `most`."""
+    """Returns `facts[name]` as an integer. Raises RootKeyError unless the value is between `least` and `most`."""
     found = facts.get(name, "")
     if not (found.isascii() and found.isdigit() and len(found) < 10 and least <= int(found) <= most):
         raise RootKeyError(f"{name} is {found[:20]!r}, expected {least} to {most}; restore the file from its backup")

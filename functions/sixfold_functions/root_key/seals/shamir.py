@@ -145,9 +145,9 @@ class SharesSeal(KeySeal):
 
     @classmethod
     def new(cls, needed: int, total: int) -> Self:
-        """Creates a seal with a new root key, split into `total` shares of which `needed` recover the key.
+        """Creates a seal with a new root key, split into `total` shares. Any `needed` shares recover the key.
 
-        The seal is ready for use. `handed_out` returns the shares. Raises RootKeyError.
+        The seal is ready for use. Its method `handed_out` returns the shares. Raises RootKeyError.
         """
         made = cls(secrets.token_hex(4), needed, total)
         key = secrets.token_bytes(KEY_BYTES)
@@ -170,11 +170,11 @@ class SharesSeal(KeySeal):
         return {"set": self._set_id, "needed": str(self._needed), "total": str(self._total)}
 
     def handed_out(self) -> tuple[str, ...]:
-        """Returns the shares if the seal was just created, otherwise nothing."""
+        """Returns the Shamir shares of the root key if they were just created; otherwise an empty tuple."""
         return self._lines
 
     def key_from(self, opening: UnsealSecret) -> bytes:
-        """Combines the shares in `opening` and those of earlier calls, and returns the root key.
+        """Restores the root key from the secret shares in `opening` and the shares given in earlier calls.
 
         Raises SealedError if there are not enough shares yet.
         """
@@ -193,7 +193,7 @@ class SharesSeal(KeySeal):
         return self.new(self._needed, self._total)
 
     def status(self) -> SealStatus:
-        """Returns the state of the seal and the number of shares."""
+        """Returns whether the root key is sealed, how many shares were entered, and how many unsealing needs."""
         return SealStatus(
             kind=self.kind,
             sealed=self._key is None,

@@ -91,7 +91,10 @@ class Archive:
     # -- contents -------------------------------------------------------------------------------------------------
 
     def refresh(self) -> None:
-        """Lists the backup's objects. Raises StoreError, or ObjectDamagedError if a timeline cannot be read."""
+        """Reads the list of the backup's objects from the store again, and updates this object from it.
+
+        Raises StoreError, or ObjectDamagedError if a timeline (a branch of the volume's history) cannot be read.
+        """
         stored: set[Piece] = set()
         quiets: list[tuple[int, Quiet]] = []
         others: list[str] = []
@@ -144,7 +147,7 @@ class Archive:
 
     @property
     def first_epoch(self) -> int:
-        """The first epoch after the restore that began this timeline; 0 if there was no restore.
+        """The first writer epoch after the restore that began this branch of the backup's history; 0 without a restore.
 
         A volume with a lower epoch is from before the restore, and may no longer write to the backup.
         """
@@ -196,7 +199,7 @@ class Archive:
         return f"{self.url}: object {self.volume}/{piece.name}"
 
     def tail(self) -> Tail:
-        """Returns the end of the backup, which the next batch must continue.
+        """Returns the LSN, epoch and time of the last record in the backup. The next batch must follow that record.
 
         Damaged objects at the end are skipped, so their records are backed up again.
         """
@@ -214,7 +217,10 @@ class Archive:
         return Tail()
 
     def end_of(self, piece: Piece) -> Tail:
-        """Returns the position after the last record of `piece`. Raises ObjectDamagedError."""
+        """Returns the LSN, epoch and time of the last record in the backup object `piece`.
+
+        Raises ObjectDamagedError.
+        """
         epoch = self.head(piece).last_origin_epoch
         if piece.stored_lsn and (fork := timeline.forks(self.timelines, self.timeline)[piece.timeline]):
             epoch = fork.fork_epoch
@@ -223,7 +229,10 @@ class Archive:
     # -- writing ----------------------------------------------------------------------------------------------------
 
     def add(self, batches: Iterable[Batch], *, bytes_max: int = TAKEN_BYTES_MAX) -> None:
-        """Appends `batches` to the backup. Raises StoreError; after that error, `refresh` shows what was stored."""
+        """Appends `batches` to the backup.
+
+        Raises StoreError. After that error, call the method `refresh` to find out which batches were stored.
+        """
         writing: object_format.Writing | None = None
         for batch in batches:
             writing = writing or object_format.Writing(self.volume, self.keyring)
@@ -235,9 +244,9 @@ class Archive:
             self.keep(writing)
 
     def keep(self, writing: object_format.Writing, level: int = 0) -> None:
-        """Finishes the object `writing` and stores it. `level` is 0 for new records, and higher for merged objects.
+        """Finishes and stores the backup object that is being built in `writing`. Raises StoreError.
 
-        Raises StoreError.
+        `level` is 0 for an object of new records, and higher for an object that was merged from others.
         """
         head, data = writing.done()
         piece = head.piece(level, len(data))._replace(timeline=self.timeline)
@@ -260,7 +269,7 @@ class Archive:
             self._broken = {each for each in self._broken if each.name != piece.name}
 
     def note(self, quiet: Quiet) -> None:
-        """Stores the marker `quiet`, which says that there were no new records up to a time. Deletes older markers."""
+        """Stores a marker (`quiet`) that the volume got no new records up to a certain time. Deletes older markers."""
         if quiet.last_lsn > self.chain.last_lsn or quiet.until_ms <= self.latest_ms:
             return
         self.store.create(chain.folder(self.timeline) + quiet.name, b"")
@@ -273,7 +282,7 @@ class Archive:
     # -- merging ---------------------------------------------------------------------------------------------------
 
     def compact(self, *, retention_ms: int) -> int:
-        """Merges small objects and deletes those whose records are in larger ones. Returns how many were merged."""
+        """Merges small backup objects into larger ones, and deletes the small ones. Returns how many were merged."""
         count = 0
         # Objects of earlier timelines stay as they are, because other histories use them too.
         own = list(itertools.takewhile(lambda piece: piece.timeline == self.timeline, reversed(self.chain.pieces)))
@@ -387,7 +396,10 @@ class Archive:
                 yield from self.decode(piece, reading.pop(0).result())
 
     def block(self, piece: Piece, head: object_format.Head, block: object_format.Block) -> list[Batch]:
-        """Reads the batches of one block of an object. Raises ObjectDamagedError or ObjectMissingError."""
+        """Reads the batches in one block of the backup object `piece`, whose header is `head`.
+
+        Raises ObjectDamagedError or ObjectMissingError.
+        """
         start = object_format.start_of(head) + block.position
         data, where = self.store.read(piece.name, start, block.size), self._where(piece)
         cipher = object_format.cipher_of(head, self.keyring, where)
@@ -395,9 +407,9 @@ class Archive:
         return list(timeline.cut(batches, piece.last_lsn))
 
     def find(self, at_ms: int) -> restore_plan.Point:
-        """Finds the end of the last append that was committed by `at_ms`. Its LSN is 0 if the backup begins later.
+        """Returns the position of the last record of the last append that was committed at or before `at_ms`.
 
-        Raises ObjectDamagedError.
+        The position has the LSN 0 if the backup begins after that time. Raises ObjectDamagedError.
         """
         for piece in reversed([each for each in self.chain.pieces if each.first_ms <= at_ms]):
             point = restore_plan.point_at(self._checked(piece), at_ms)
@@ -413,12 +425,12 @@ CLONES = "clones/"
 
 
 def clones(kept: Archive) -> list[str]:
-    """Returns the names of the cloned volumes that read their first records from the backup `kept`."""
+    """Returns the names of the volumes that were cloned from the backup `kept` and still read old records from it."""
     return [item.name.removeprefix(CLONES) for item in kept.store.names(CLONES)]
 
 
 def clone_bases(kept: Archive) -> set[int]:
-    """Returns the LSNs of the snapshots with which clones begin; 0 stands for a clone that needs the whole log."""
+    """Returns the LSNs of the snapshots in the backup `kept` that cloned volumes start from; 0 means the whole log."""
     return {lsn for name in clones(kept) for lsn in _bases_of(kept, name)}
 
 
@@ -432,7 +444,7 @@ def _bases_of(kept: Archive, clone: str) -> set[int]:
 
 
 def refer(kept: Archive, clone: str, snapshot_lsn: int) -> None:
-    """Notes in the backup `kept` that `clone` needs the snapshot at `snapshot_lsn`, so that it is not deleted.
+    """Protects the snapshot at `snapshot_lsn` in the backup `kept` from deletion, because the volume `clone` needs it.
 
     An earlier clone with the same name may still exist, so its snapshot stays protected too. Raises StoreError.
     """

@@ -1,8 +1,9 @@
-"""Decisions of a backup: which records to add, which objects to read, merge and delete. Free of I/O.
+"""Decides which records to add to a volume's backup, and which objects to read, merge and delete. Does no I/O.
 
 An object's name contains its first and last LSN and the times of their commits, with 20 digits each. So a listing is in
 the order of LSNs. Objects never change. Several objects may contain the same records, because two processes may back up
-one volume, and small objects are merged into larger ones. `chain` selects objects that together have every record.
+one volume, and small objects are merged into larger ones. The function `chain` selects objects that together have every
+record.
 """
 
 from __future__ import annotations
@@ -61,7 +62,10 @@ class Piece(NamedTuple):
 
     @property
     def stored(self) -> Piece:
-        """Returns this piece with the full LSN range of its backup object, including unused records at the end."""
+        """Returns a copy of this piece of the backup, extended to all LSNs that its stored object contains.
+
+        The object may end with records that the backup does not use.
+        """
         if not self.stored_lsn:
             return self
         return self._replace(last_lsn=self.stored_lsn, last_ms=self.stored_ms, stored_lsn=0, stored_ms=0)
@@ -97,7 +101,10 @@ def piece(name: str, size: int, timeline: int = 0) -> Piece | None:
 
 
 def quiet(name: str) -> Quiet | None:
-    """Parses the name `quiet/TIME-LSN` of an object that marks idle time. Returns None for any other name."""
+    """Parses an object name of the form `quiet/TIME-LSN`. Returns None for any other name.
+
+    Such a backup object says that the volume committed no record after LSN until TIME.
+    """
     found = _QUIET.fullmatch(name)
     return Quiet(*map(int, found.groups())) if found else None
 
@@ -131,7 +138,7 @@ class Tail(NamedTuple):
     def taken(self, batches: Iterable[VolumeRedoBatch], commit_lsn: int) -> Iterator[Batch]:
         """Yields the `batches` from a storage node that continue the backup and end at or before `commit_lsn`.
 
-        Later batches may still change. Raises HistoryError.
+        Later batches may still change. Raises HistoryError if a batch belongs to another volume with the same name.
         """
         tail = self
         for batch in batches:
@@ -202,7 +209,7 @@ class Chain(NamedTuple):
 
 
 def chain(pieces: Iterable[Piece], start_lsn: int = 0) -> Chain:
-    """Selects as few objects as possible that together have every record after `start_lsn`."""
+    """Selects the fewest backup objects from `pieces` that together contain every record after `start_lsn`."""
     waiting = sorted(pieces, key=lambda each: (-each.first_lsn, each.last_lsn, each.level))
     found: list[Piece] = []
     best: Piece | None = None
@@ -232,7 +239,11 @@ def latest_ms(whole: Chain, quiets: Iterable[Quiet]) -> int:
 
 
 class Step(NamedTuple):
-    """A rule for merging backup objects: those in the same time window of `window_ms` become one object of `level`."""
+    """A rule for merging backup objects: all objects in the same time window become one object.
+
+    The field `window_ms` is the length of the window, and the field `level` is the compaction level of the merged
+    object.
+    """
 
     level: int
     window_ms: int
@@ -252,9 +263,10 @@ class Merge(NamedTuple):
 
 
 def merges(whole: Chain, latest: int, *, retention_ms: int, bytes_max: int = OBJECT_BYTES_MAX) -> list[Merge]:
-    """Plans which adjacent objects of a backup to merge now: those of one time window (such as an hour) that is over.
+    """Plans which adjacent objects of a backup to merge now.
 
-    `latest` is the latest time to which the backup can be restored.
+    Objects are merged if they belong to the same time window, such as an hour, and that window has ended. `whole` lists
+    the backup's objects. `latest` is the latest time to which the backup can be restored.
     """
     for step, until_ms in [(TOP, latest - retention_ms), *((step, latest) for step in reversed(LADDER))]:
         found = list(_merges(whole.pieces, step, until_ms, bytes_max))

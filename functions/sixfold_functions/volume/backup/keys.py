@@ -27,7 +27,7 @@ FOLLOW_S = 20.0
 
 
 class BackupKeyError(errors.SixfoldError):
-    """An object under `keys/` is not an encrypted data key."""
+    """An object in the backup's folder `keys/` does not contain a valid encrypted data key."""
 
 
 class Kept(msgspec.Struct, frozen=True, kw_only=True):
@@ -45,8 +45,8 @@ class Kept(msgspec.Struct, frozen=True, kw_only=True):
 async def unlock(process: Process, kept: archive.Archive, settings: KeySettings, *, making: bool = False) -> None:
     """Loads the data keys of the backup `kept` and decrypts them with KMS.
 
-    With `making`, creates the first key if there is none and `settings` name a KMS key. Waits while KMS is unavailable.
-    Raises StoreError, KeyAccessDeniedError or BackupKeyError.
+    If the backup has no data key yet, creates one, but only if `making` is True and a KMS key is set in `settings`.
+    Waits while KMS is unavailable. Raises StoreError, KeyAccessDeniedError or BackupKeyError.
     """
     found = await asyncio.to_thread(_found, kept)
     if not found and not (making and settings.kms_key):
@@ -76,10 +76,10 @@ async def unlock(process: Process, kept: archive.Archive, settings: KeySettings,
 
 
 async def rotate(process: Process, kept: archive.Archive, settings: KeySettings, *, reencrypt: bool) -> DataKey:
-    """Creates a new data key for the backup `kept`, whose keys must be loaded, and uses it for new objects.
+    """Creates a new data key for a backup, and uses it for new objects.
 
-    With `reencrypt`, older objects will be re-encrypted under it. Raises KeyAccessDeniedError,
-    KeyServiceUnavailableError or StoreError.
+    `kept` is the backup; its keys must already be loaded. If `reencrypt` is true, older objects will be re-encrypted
+    with the new key. Raises KeyAccessDeniedError, KeyServiceUnavailableError or StoreError.
     """
     found = await asyncio.to_thread(_found, kept)
     made = await _custodian(process, kept, settings).fresh(kept.keyring)

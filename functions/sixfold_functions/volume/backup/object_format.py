@@ -69,9 +69,9 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def sealed_name(self) -> str:
-        """A text with the object's volume, LSNs and times, to which the encryption of its blocks is bound.
+        """A text that names this backup object's volume, LSNs and times. It is an input to the object's encryption.
 
-        If one of these is changed in the header, the decryption fails.
+        So if somebody changes one of these values in the object's header, the decryption fails.
         """
         return f"backup of {self.volume}, LSN {self.first_lsn} to {self.last_lsn}, {self.first_ms} to {self.last_ms} ms"
 
@@ -248,9 +248,9 @@ def block_of(data: bytes, block: Block, where: str, cipher: FileCipher | None = 
 def batches_of(
     data: bytes, where: str, *, piece: Piece | None = None, volume: str | None = None, keyring: Keyring | None = None
 ) -> Iterator[Batch]:
-    """Yields all batches of an object, and checks checksums, LSNs, epochs and timestamps.
+    """Yields all batches of the backup object in `data`, and checks checksums, LSNs, epochs and timestamps.
 
-    Raises ObjectDamagedError.
+    Raises ObjectDamagedError. `where` names the object in the error message.
     """
     head = head_of(data, where, piece=piece, volume=volume)
     start = head_bytes(data, where)

@@ -115,7 +115,10 @@ def _finish(data_dir: Path, progress: Progress) -> None:
 
 
 def _volumes(url: str, without: Collection[str]) -> list[str]:
-    """Returns the volumes that have a backup at `url`, including those with a snapshot but no record yet."""
+    """Returns the names of the volumes that have a backup at `url`, except those in `without`.
+
+    A backup counts even if it has only a snapshot and no record yet.
+    """
     paths = (item.name.partition("/") for item in object_store.open_store(url).names())
     return sorted({name for name, _, rest in paths if topics.is_name(name) and _rank(rest) and name not in without})
 

@@ -52,7 +52,7 @@ class RestoreError(errors.SixfoldError):
 
 
 class _Making:
-    """Builds the log of one storage node from a backup, in a temporary folder that `finish` renames."""
+    """Builds one storage node's log from a backup, in a temporary folder. The method `finish` renames that folder."""
 
     def __init__(self, folder: Path, volume: str, name: str, registry: TypeRegistry, keyring: Keyring | None) -> None:
         self._folder = folder
@@ -170,10 +170,10 @@ class Restored(NamedTuple):
 def find(
     kept: archive.Archive, at_ms: int | None, *, volume: str, shared: bool = False, lsn: int | None = None
 ) -> VolumeRestored:
-    """Finds the point in the backup `kept` to restore to. Returns the event that starts the new `volume` there.
+    """Finds the point in the backup `kept` to restore to. Returns the event that starts a new volume at that point.
 
-    The point is `lsn` if that is given, else the time `at_ms`, else the end of the backup. Raises RestoreError if the
-    backup does not cover that point, and StoreError or ObjectDamagedError.
+    `volume` is the new volume's name. The point is `lsn` if given, else the time `at_ms`, else the end of the backup.
+    Raises RestoreError if the backup does not cover that point. May also raise StoreError or ObjectDamagedError.
     """
     if lsn is not None:
         return _origin(kept, *_point_of(kept, lsn), volume=volume, shared=shared)
@@ -188,7 +188,10 @@ def find(
 
 
 def _point_of(kept: archive.Archive, lsn: int) -> tuple[restore_plan.Point, int]:
-    """Returns the restore point at `lsn` and its commit time. Raises RestoreError unless an append ends at `lsn`."""
+    """Returns the restore point at `lsn`, with its commit time.
+
+    Raises RestoreError unless `lsn` is the last LSN of an append.
+    """
     kept.select(None)
     if not kept.start_lsn < lsn <= kept.chain.last_lsn:
         raise RestoreError(
@@ -243,11 +246,11 @@ def _too_early(kept: archive.Archive, at_ms: int) -> RestoreError:
 
 
 def choose_time(kept: archive.Archive, at_ms: int | None, *, or_earlier: bool = False) -> int:
-    """Returns the time to restore to, and switches the backup `kept` to the timeline of that time. Needs no key.
+    """Returns the time to restore to, and selects the branch (timeline) of the backup `kept` that contains this time.
 
-    The time is `at_ms`, or the end of the backup if `at_ms` is None. A time after the end raises RestoreError; with
-    `or_earlier`, the end is used instead. If objects are missing from the backup, the end is never chosen
-    automatically, so that records are not left out unnoticed.
+    The time is `at_ms`, or the end of the backup if `at_ms` is None. A time after the end raises RestoreError; if
+    `or_earlier` is True, the end is used instead. If objects are missing from the backup, the end is never chosen
+    automatically, so that records are not left out unnoticed. Needs no decryption key.
     """
     kept.select(None)
     newest = kept.timeline
@@ -287,8 +290,8 @@ def _has_gap(kept: archive.Archive) -> bool:
 def begin_timeline(kept: archive.Archive, at_ms: int, now_ms: int) -> VolumeRestored:
     """Starts a new timeline (branch of history) in the backup `kept`, from the volume's state at `at_ms`.
 
-    After that, the old volume can no longer add to the backup. Returns the first event of the restored volume. Raises
-    RestoreError, StoreError and ObjectDamagedError.
+    Once the timeline exists, the old volume can no longer add to the backup. Returns the first event of the restored
+    volume. Raises RestoreError, StoreError and ObjectDamagedError.
     """
     kept.refresh()
     point = kept.find(at_ms)
@@ -330,9 +333,9 @@ async def origin_of(bus: Bus, volume: str, name: str, registry: TypeRegistry) ->
 
 
 async def announce(bus: Bus, origin: VolumeRestored, *, registry: TypeRegistry, clock: clocks.Clock) -> None:
-    """Tells the storage nodes of a new volume from which backup it starts: `origin` becomes their first event.
+    """Publishes the event `origin`, which tells the storage nodes of a new volume from which backup to start.
 
-    Raises RestoreError if the volume already has other events.
+    This must be the volume's first event. Raises RestoreError if the volume already has other events.
     """
     await bus.create_topics(topics.specs(origin.volume))
     names = placement.topics(origin.volume)
@@ -366,7 +369,8 @@ async def _give_snapshot(
 ) -> None:
     """Puts the snapshot from which a restored volume starts into that volume's own backup.
 
-    A clone gets only a reference to the snapshot, and is registered in `kept`, the backup of its source.
+    The argument `kept` is the backup of the source volume. If the restored volume is a clone, it gets only a reference
+    to the snapshot, and is registered in the source's backup.
     """
     base = await asyncio.to_thread(base_of, kept, origin.last_lsn)
     if (base.first_lsn if base else 1) != origin.first_lsn:
@@ -399,9 +403,9 @@ async def _give_snapshot(
 
 
 def _register(kept: archive.Archive, origin: VolumeRestored, base: snapshots.Snapshot | None) -> None:
-    """Registers a clone in its source's backup `kept`, so that the snapshot and records that it needs are kept.
+    """Registers a clone in `kept`, the source volume's backup. This protects the snapshot and records the clone needs.
 
-    Raises RestoreError if another process has already begun to delete them.
+    Raises RestoreError if another process has already begun to delete that data.
     """
     is_new = origin.volume not in archive.clones(kept)
     archive.refer(kept, origin.volume, base.lsn if base else 0)
@@ -426,14 +430,15 @@ async def new_volume(
     clock: clocks.Clock,
     progress: Callable[[int, int], None] = lambda lsn, last_lsn: None,
 ) -> Restored:
-    """Creates `volume` from the backup `kept`. With `data_dir`, also creates the logs of its six nodes there.
+    """Creates `volume` from the backup `kept`. If `data_dir` is given, also creates the logs of its six nodes there.
 
     The new volume is restored to `lsn` if that is given, else to the time `at_ms`, else to the end of the backup. It
-    begins with the newest snapshot up to that point. With `shared`, it is a clone, which reads the snapshot and the
-    records from the backup. Otherwise they are copied; for an encrypted backup, `unlock` must load the keys.
+    begins with the newest snapshot up to that point. If `shared` is true, the volume is a clone, which reads the
+    snapshot and the records from the backup. Otherwise they are copied; for an encrypted backup, the callback `unlock`
+    must load the keys.
 
-    After an interruption, call it again with the same time. Raises RestoreError, StoreError, ObjectDamagedError and
-    LogError.
+    After an interruption, call this function again with the same `at_ms`. Raises RestoreError, StoreError,
+    ObjectDamagedError and LogError.
     """
     topics.specs(volume)  # checks the name
     folders = (

@@ -20,11 +20,14 @@ class Point(NamedTuple):
 
 
 class DamagedHistoryError(ValueError):
-    """A batch in a backup does not continue the previous one."""
+    """A backup is damaged: a batch of records does not start where the previous batch ended."""
 
 
 def point_at(batches: Iterable[Batch], at_ms: int) -> Point:
-    """Returns the end of the last append in `batches` that was committed by `at_ms`; LSN 0 if there is none."""
+    """Returns the log position after the last append in `batches` that was committed at or before the time `at_ms`.
+
+    If there is no such append, the position has LSN 0.
+    """
     found = Point()
     for batch in batches:
         if batch.committed_at_ms > at_ms:
@@ -90,9 +93,9 @@ def redo(batch: Batch, origin: VolumeRestored) -> VolumeRedoBatch | None:
 
 
 def follow(batches: Iterable[Batch], after: Batch | None = None) -> Iterator[Batch]:
-    """Yields `batches` and checks that each one continues the previous one.
+    """Yields `batches`, and checks that each batch continues the previous one in LSN, epoch and time.
 
-    `after` is the batch before the first one. Raises DamagedHistoryError.
+    `after` is the batch that precedes `batches`. Raises DamagedHistoryError if a check fails.
     """
     for batch in batches:
         lsn, epoch, stamp = (after.last_lsn, after.origin_epoch, after.committed_at_ms) if after else (0, 0, 0)

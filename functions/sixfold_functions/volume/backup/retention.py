@@ -16,9 +16,9 @@ from sixfold_functions.volume.backup.snapshots import Snapshot, SnapshotError
 
 
 class Pruner:
-    """Deletes the records and snapshots that the backup `kept` no longer needs.
+    """Deletes the records and snapshots that a volume's backup no longer needs.
 
-    The check of a snapshot can take long. It ends early when `stopped` returns True.
+    Verifying a snapshot can take long. It ends early when the constructor's callback `stopped` returns True.
     """
 
     def __init__(self, kept: archive.Archive, retention_ms: int, stopped: Callable[[], bool] = lambda: False) -> None:
@@ -74,7 +74,10 @@ class Pruner:
         return min(each.first_lsn for each in (*bases, *pinned)) - 1
 
     def _delete_log(self) -> None:
-        """Deletes the backup objects that hold only deleted records, and deletion markers that are no longer needed."""
+        """Deletes the backup objects whose records have all expired, and the marker objects of earlier deletions.
+
+        The marker that says where the log now starts is kept.
+        """
         kept = self._kept
         for piece in kept.stored:
             if piece.last_lsn <= kept.start_lsn:
@@ -103,10 +106,10 @@ class Pruner:
 
 
 def _bases(kept: archive.Archive, found: list[Snapshot], window_ms: int) -> list[Snapshot] | None:
-    """Returns the snapshots that are needed to restore any time from `window_ms` on.
+    """Returns the snapshots that are needed to restore the volume to the time `window_ms` or any later time.
 
-    These are the oldest snapshots of all timelines (branches of the backup's history) that were in use since then.
-    Returns None if one of these timelines has no snapshot from `window_ms` or earlier.
+    A backup's history can have several branches ("timelines"). The result has the oldest snapshot of each timeline that
+    was in use since that time. Returns None if one of these timelines has no snapshot from that time or earlier.
     """
     bases = []
     for number in timeline.since(kept.timelines, window_ms):

@@ -99,7 +99,10 @@ def upload_of(name: str) -> tuple[str, int] | None:
 
 
 def catalog(kept: archive.Archive) -> Catalog:
-    """Reads the descriptions of all snapshots that the last `refresh` of the backup `kept` found. Raises StoreError."""
+    """Reads the descriptions of all snapshots in the backup `kept`. Raises StoreError.
+
+    Only snapshots that the last call of `kept.refresh` found are included.
+    """
     found = Catalog([], {})
     for name in kept.others:
         if lsn_of(name) is None:
@@ -120,10 +123,10 @@ def catalog(kept: archive.Archive) -> Catalog:
 
 
 def usable(kept: archive.Archive, snapshots: list[Snapshot], number: int | None = None) -> list[Snapshot]:
-    """Returns those `snapshots` from which the timeline `number`, a branch of the backup's history, can be restored.
+    """Returns the snapshots from which a timeline (branch of history) of the backup `kept` can be restored.
 
-    Such a snapshot was taken at a record of this branch, and the backup still has the later records. Without `number`,
-    the timeline that is selected in the backup `kept` is used.
+    Such a snapshot was taken at a record of this timeline, and the backup still has the later records. `number`
+    identifies the timeline; the default is the one that is currently selected in the backup.
     """
     history = timeline.forks(kept.timelines, kept.timeline if number is None else number)
     return [
@@ -132,7 +135,7 @@ def usable(kept: archive.Archive, snapshots: list[Snapshot], number: int | None 
 
 
 def listed(kept: archive.Archive) -> list[Snapshot]:
-    """Returns the snapshots from which the backup `kept` can be restored, the oldest first. Raises StoreError."""
+    """Returns the snapshots from which a volume's backup can be restored, the oldest first. Raises StoreError."""
     return usable(kept, catalog(kept).snapshots)
 
 
@@ -162,7 +165,10 @@ def _owner(snapshot: Snapshot) -> str:
 
 
 def write_part(kept: archive.Archive, snapshot: Snapshot, number: int, data: bytes, *, last: bool) -> None:
-    """Stores `data` as the part `number` of a snapshot, encrypted if the backup `kept` has a key. Raises StoreError."""
+    """Stores `data` as one numbered part of a snapshot, in the backup archive `kept`.
+
+    The part is encrypted if the archive has a key. Raises StoreError.
+    """
     writing = object_format.Writing(_owner(snapshot), kept.keyring)
     writing.add(Batch(number, 0, 0, 0, [number] if last else [], [data]))
     kept.store.replace(snapshot.part_name(number), writing.done()[1])
@@ -193,10 +199,10 @@ def read_part(holder: archive.Archive, snapshot: Snapshot, number: int) -> bytes
 
 
 def check(kept: archive.Archive, snapshot: Snapshot, *, decrypt: bool = True) -> Iterator[int]:
-    """Reads and checks the data of `snapshot` part by part, and yields the number of each part.
+    """Reads and checks the data of `snapshot` in the backup `kept`, part by part. Yields the number of each part.
 
-    Without `decrypt`, or if the data is in another volume's backup, it checks only the checksums. Raises StoreError,
-    ObjectDamagedError or KeyMissingError.
+    If `decrypt` is false, or if the data is in another volume's backup, only the checksums are checked. Raises
+    StoreError, ObjectDamagedError or KeyMissingError.
     """
     for number in range(1, snapshot.parts + 1):
         if decrypt and snapshot.holder == kept.volume:

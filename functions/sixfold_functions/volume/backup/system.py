@@ -79,9 +79,10 @@ def back_up_volumes(
 def volume_backups(url: str, at_ms: int | None = None) -> list[VolumeBackup]:
     """Returns, for each volume that is backed up at `url`, the range of times to which it can be restored.
 
-    A volume is listed once its backup has started, even if it has no records. While the volume runs, `latest_ms` is
-    less than 10 s old; otherwise it does not advance. With `at_ms`, restores that were made after that time are
-    ignored. This call blocks and needs only the object store. Raises StoreError.
+    A volume is listed once its backup has started, even if it has no records. The end of the range (`latest_ms`) is
+    less than 10 s old while the volume runs, and does not advance otherwise. If a volume was restored after the time
+    `at_ms`, the result describes its history without that restore. This call blocks and needs only the object store.
+    Raises StoreError.
     """
     store = object_store.open_store(url)
     found = []
@@ -103,10 +104,11 @@ def volume_backups(url: str, at_ms: int | None = None) -> list[VolumeBackup]:
 
 
 async def verify_volumes(url: str, process: Process | None = None) -> list[verify.Verified]:
-    """Reads and checks the backups of all volumes at `url`, with their snapshots. Problems are in `findings`.
+    """Reads and checks the backups of all volumes at `url`, with their snapshots. Returns one result per volume.
 
-    Without `process`, it needs only the store: it checks the checksums of encrypted objects, but does not decrypt them.
-    With `process`, it also decrypts them, and waits until the system's KMS and gateway run. Raises StoreError.
+    A result lists its problems in the field `findings`. If `process` is None, only the object store is needed: the
+    checksums of encrypted objects are checked, but nothing is decrypted. If `process` is given, the objects are also
+    decrypted, which waits until the system's KMS and gateway run. Raises StoreError.
     """
     store = object_store.open_store(url)
     found = []
@@ -126,14 +128,14 @@ async def restore_volumes(
     without: Collection[str] = (),
     progress: RestoreProgress = lambda *_: None,
 ) -> list[RestoredVolume]:
-    """Restores all volumes at `url` under their own names, as they were at `at_ms`; by default as late as possible.
+    """Restores all volumes from the backups at `url` under their own names, as they were at `at_ms` (default: latest).
 
     Volumes named in `without` are skipped. `process` needs an open bus and a new data directory, in which no service of
     a volume has run. KMS is not needed. A backup that ends before `at_ms` is restored to its end; the result has the
     actual time.
 
-    The backups continue at `url`, and the lost system can no longer add to them. After an interruption, call it again
-    with the same time. Raises RestoreError, StoreError and ObjectDamagedError.
+    The restored volumes continue the backups at `url`; the original system can no longer write to them. After an
+    interruption, call this again with the same `at_ms`. Raises RestoreError, StoreError and ObjectDamagedError.
     """
     store = object_store.open_store(url)
     requests = {}
@@ -149,9 +151,9 @@ async def restore_volumes(
 async def restore_volume(
     process: Process, kept: archive.Archive, at_ms: int | None, *, progress: RestoreProgress = lambda *_: None
 ) -> RestoredVolume:
-    """Restores one lost volume under its original name from the backup `kept`, as it was at `at_ms`.
+    """Restores one lost volume under its original name from the backup `kept`, as the volume was at the time `at_ms`.
 
-    With None, it restores to the end of the backup. Raises RestoreError if the backup does not cover `at_ms`.
+    If `at_ms` is None, restores to the end of the backup. Raises RestoreError if the backup does not cover `at_ms`.
     """
     request = await _checked(process, kept, at_ms, or_earlier=False)
     await asyncio.to_thread(_request, process, kept.url, {kept.volume: request})
@@ -174,7 +176,8 @@ def _folders(process: Process, volume: str) -> dict[str, Path]:
 async def _checked(process: Process, kept: archive.Archive, at_ms: int | None, *, or_earlier: bool) -> _Request:
     """Checks that the volume can be restored from the backup `kept`, and returns the request for that restore.
 
-    Raises RestoreError if the backup does not cover `at_ms`, or if the volume still has files or events here.
+    Raises RestoreError if the backup does not cover the time `at_ms`, or if this system still has files or events of
+    the volume.
     """
     volume, bus = kept.volume, process.require_bus()
     wanted_ms = await asyncio.to_thread(restore.choose_time, kept, at_ms, or_earlier=or_earlier)
@@ -224,10 +227,10 @@ async def _restore(process: Process, volume: str, request: _Request, progress: R
 
 
 async def complete(process: Process, volume: str) -> None:
-    """Carries out the restore of `volume` that is requested in the data directory; does nothing without a request.
+    """Restores `volume` from its backup if the data directory contains a restore request for this volume.
 
-    It starts a new timeline in the backup, and tells the storage nodes where to get their records. It waits for KMS if
-    the backup is encrypted. Raises RestoreError, StoreError, ObjectDamagedError and BusError.
+    Starts a new timeline (a branch of the backup's log), and tells the storage nodes where to get their records. Waits
+    for KMS if the backup is encrypted. Raises RestoreError, StoreError, ObjectDamagedError and BusError.
     """
     path = process.data_dir / _REQUESTS / volume
     if not path.exists():

@@ -57,10 +57,10 @@ def split(name: str) -> tuple[int, str]:
 
 
 def forks(timelines: Mapping[int, Timeline], number: int) -> Forks:
-    """Returns the timeline `number` and its ancestors. A timeline is a branch of the log that a restore begins.
+    """Returns the timeline `number` and its ancestors. A timeline is a branch of the log; each restore starts one.
 
-    The result maps the number of each ancestor to the timeline whose `fork_lsn` is the last LSN that is inherited from
-    this ancestor. It maps `number` itself to None.
+    The keys of the result are timeline numbers. For an ancestor, the value is a later timeline: its field `fork_lsn` is
+    the last LSN that timeline `number` inherits from this ancestor. For `number` itself, the value is None.
     """
     found: dict[int, Timeline | None] = {number: None}
     lowest: Timeline | None = None
@@ -72,9 +72,10 @@ def forks(timelines: Mapping[int, Timeline], number: int) -> Forks:
 
 
 def has(history: Forks, number: int, lsn: int) -> bool:
-    """Whether the record at `lsn` of the timeline `number` is part of `history`.
+    """Whether the record at `lsn` in the timeline with the id `number` is part of `history`.
 
-    A timeline is a branch of the backup's log. `history` is one timeline with its ancestors, each up to its fork.
+    A timeline is a branch of the backup's log. `history` consists of one timeline and its ancestors. Each ancestor
+    counts only up to the LSN at which the next timeline branched off.
     """
     return number in history and ((fork := history[number]) is None or lsn <= fork.fork_lsn)
 
@@ -82,8 +83,8 @@ def has(history: Forks, number: int, lsn: int) -> bool:
 def pieces_of(history: Forks, stored: Iterable[Piece]) -> Iterator[Piece]:
     """Yields the backup objects in `stored` that have records of the timelines in `history`.
 
-    A timeline is a branch of the log that a restore begins. `history` is one timeline with its ancestors. If it uses
-    only the beginning of an object, the result describes only that part.
+    Each restore begins a timeline, which is a branch of the log. `history` is one timeline with its ancestors. If only
+    the beginning of an object belongs to `history`, the result describes only that part.
     """
     for each in stored:
         if has(history, each.timeline, each.last_lsn):

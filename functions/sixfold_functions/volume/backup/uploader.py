@@ -1,10 +1,10 @@
-"""Work of the service `volume.backup`: copies a volume's records to its backup and merges the backup's objects.
+"""The service `volume.backup`: copies a volume's records to its backup and merges the backup's objects.
 
 All state is in the object store. After a crash, the service lists the objects and continues after the last record. Two
 services for one backup do no harm.
 
-Slow work runs in a thread: re-encryption under the current data key, and deletion of old log. It has its own listing of
-the objects, as a second process would.
+A thread does the slow work: re-encryption under the current data key, and deletion of old records. That thread keeps
+its own list of the objects, as a second process would.
 """
 
 from __future__ import annotations
@@ -46,9 +46,9 @@ second."""
 
 
 def stale_pieces(kept: archive.Archive, *, but: Collection[Piece] = ()) -> Iterator[Piece]:
-    """Yields the objects of the backup `kept` that are not encrypted under its current data key.
+    """Yields the objects of a backup that are not encrypted with the backup's current data key.
 
-    Skips the objects in `but`. Raises StoreError.
+    `kept` is the backup. `but` lists objects to skip. Raises StoreError.
     """
     current = kept.keyring.current
     for piece in sorted(kept.stored | {each.stored for each in kept.pieces}):
@@ -66,9 +66,9 @@ def stale_pieces(kept: archive.Archive, *, but: Collection[Piece] = ()) -> Itera
 
 
 def rewrite(kept: archive.Archive, piece: Piece) -> None:
-    """Re-encrypts the object `piece` under the backup's current data key, if it still exists.
+    """Re-encrypts the backup object `piece` under the backup's current data key. Does nothing if the object is gone.
 
-    Raises StoreError. Also raises ObjectDamagedError or KeyMissingError; then the object is unchanged.
+    Raises StoreError, ObjectDamagedError or KeyMissingError. After the last two errors, the object is unchanged.
     """
     where = f"{kept.url}: object {kept.volume}/{piece.name}"
     try:
@@ -107,7 +107,10 @@ class BackupMaintenance:
             self._working = asyncio.create_task(asyncio.to_thread(self._work, now_ms))
 
     async def stop(self) -> None:
-        """Stops after the current object. The other objects are re-encrypted the next time."""
+        """Stops the background thread after the backup object that it is working on.
+
+        The next run re-encrypts the remaining objects.
+        """
         self._stopped.set()
         if self._working is not None:
             await self._working
@@ -273,7 +276,7 @@ class BackupService:
                 await self._clock.sleep(topics.BUS_RETRY_S)
 
     def _durable_lsn(self, words: list[VolumeNodeAcknowledged]) -> int:
-        """Returns the LSN up to which a write quorum has stored all records, from the nodes' acknowledgements."""
+        """Returns the LSN up to which a write quorum has all records. `words` holds the nodes' acknowledgements."""
         epoch = max((word.epoch for word in words), default=0)
         counted = QuorumTracker(epoch=epoch, membership=self._members.membership)
         for word in words:
@@ -334,10 +337,10 @@ class BackupService:
         return True
 
     async def _of_this_timeline(self, words: list[VolumeNodeAcknowledged]) -> list[VolumeNodeAcknowledged]:
-        """Returns the nodes' acknowledgements `words`, without those from before the volume's last restore.
+        """Returns the acknowledgements of storage nodes in `words`, except those from before the volume's last restore.
 
-        Also reloads the end of the backup if necessary. Raises FencedError if all nodes belong to the old volume, which
-        the restore has replaced.
+        Also reads again where the backup ends, if that may have changed. Raises FencedError if all nodes still belong
+        to the old volume that the restore replaced.
         """
         kept, epoch = self._archive, max((word.epoch for word in words), default=self._epoch)
         if self._tail is None or epoch != self._epoch or kept.timeline != self._timeline:
@@ -350,10 +353,10 @@ class BackupService:
         return [word for word in words if word.epoch >= kept.first_epoch]
 
     async def _begin_at_snapshot(self, compacted_lsn: int) -> bool:
-        """Makes a backup without records start at a snapshot, because the nodes have deleted the first records.
+        """Lets an empty backup start at a snapshot, because the storage nodes have deleted the first records.
 
-        `compacted_lsn` is the last deleted LSN. The oldest snapshot after it is used. Returns False if there is no such
-        snapshot, or if the backup already has records.
+        `compacted_lsn` is the last deleted LSN. The oldest snapshot after that LSN is used. Returns False if there is
+        no such snapshot, or if the backup already has records.
         """
         kept = self._archive
         if self._tail != chain.Tail():
@@ -382,9 +385,10 @@ class BackupService:
         self._told = last_lsn, now
 
     async def _compare(self, word: VolumeNodeAcknowledged, lsn: int) -> bool:
-        """Returns whether the backup has the same record at `lsn` as the node that sent the acknowledgement `word`.
+        """Returns whether the backup and a storage node have the same record at `lsn`.
 
-        Raises OtherVolumeError if the records differ. Returns False if that cannot be checked now.
+        `word` is an acknowledgement from that node. Raises OtherVolumeError if the records differ. Returns False if
+        they cannot be compared now.
         """
         assert self._tail is not None
         if not lsn:
@@ -410,7 +414,7 @@ class BackupService:
         return bool(same)
 
     async def _is_the_same(self, found: VolumeRedoBatch, lsn: int) -> bool:
-        """Returns whether `found`, a storage node's batch that contains `lsn`, equals that batch in the backup."""
+        """Returns whether a storage node and the backup have the same batch at `lsn`. `found` is the node's batch."""
         kept = await asyncio.to_thread(self._archive.batch, lsn)
         its = (kept.first_lsn, kept.origin_epoch, kept.committed_at_ms, kept.payloads)
         return its == (found.first_lsn, found.origin_epoch, found.committed_at_ms, found.payloads)

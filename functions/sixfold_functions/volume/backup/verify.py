@@ -58,7 +58,7 @@ def _sum(batch: Batch) -> int:
 
 
 class _Sums:
-    """Checksums of the batches that are in several objects, to find objects that contradict each other."""
+    """Finds backup objects that contradict each other, by comparing checksums of the record batches that they share."""
 
     def __init__(self, pieces: Iterable[Piece]) -> None:
         self._shared = _overlaps(pieces)
@@ -83,7 +83,7 @@ def _overlaps(pieces: Iterable[Piece]) -> list[tuple[int, int]]:
 def verify(kept: archive.Archive, *, decrypt: bool = True) -> Verified:
     """Reads and checks all objects of the backup `kept`. Raises StoreError if the store is unavailable.
 
-    Without `decrypt` it needs no keys, and checks only the checksums and heads of encrypted objects.
+    If `decrypt` is false, no keys are needed, and only the checksums and headers of encrypted objects are checked.
     """
     kept.refresh()
     findings: list[Finding] = []
@@ -135,9 +135,9 @@ def _batches(kept: archive.Archive, piece: Piece, decrypt: bool) -> Iterable[Bat
 def _broken_snapshots(
     kept: archive.Archive, found: snapshots.Catalog, whole: chain.Chain, decrypt: bool
 ) -> Iterator[Finding]:
-    """Yields a finding for each snapshot that is damaged or does not match the backup's records.
+    """Yields a problem for each snapshot that is damaged or does not match the backup's records.
 
-    Also yields one if old records were deleted and no snapshot replaces them.
+    Also yields a problem if old records were deleted and no snapshot replaces them.
     """
     yield from (Finding(name, problem) for name, problem in found.damaged.items())
     usable = snapshots.usable(kept, found.snapshots)
@@ -228,7 +228,7 @@ async def compare(
 async def _differs(
     asked: node_client.Source, kept: archive.Archive, copy: str, last_lsn: int, progress: Progress
 ) -> str:
-    """Compares the records of the node `copy` with the backup.
+    """Compares the records of the storage node named `copy` with the backup `kept`, up to `last_lsn`.
 
     Returns a message about the first difference; empty if there is none.
     """

@@ -80,9 +80,9 @@ async def watch(
     clock: clocks.Clock,
     progress: Callable[[VolumeState], None] = lambda state: None,
 ) -> Replaced:
-    """Waits without a limit until the replacement `begun` is complete.
+    """Waits, without a timeout, until a storage node has been replaced. The argument `begun` describes the replacement.
 
-    Raises NotReplacedError if it was cancelled.
+    Raises NotReplacedError if the replacement was cancelled.
     """
     gone, stays = (begun.replacement, begun.copy) if begun.undone else (begun.copy, begun.replacement)
     while True:
@@ -137,7 +137,10 @@ class NotWholeError(errors.SixfoldError):
 
 
 def result_of(copy: str, report: VolumeScrubReported | None, volume: str = placement.DEFAULT_VOLUME) -> Result:
-    """Builds the result of a node's check for damage from its last `report`, which is None if it has sent none."""
+    """Builds the result of checking the storage node `copy` for damaged data.
+
+    `report` is the node's last report, or None if the node has sent none.
+    """
     if report is None or not report.done:
         start = placement.starting(volume, copy)
         return Result(copy=copy, state="no answer", error=f"no report for {SILENCE_S:g} s: {start}")
@@ -213,9 +216,10 @@ async def ask(
     volume: str = placement.DEFAULT_VOLUME,
     silence_s: float = SILENCE_S,
 ) -> dict[str, VolumeScrubReported]:
-    """Asks the nodes `copies` to check their logs, and waits for the end. Returns the last report of each.
+    """Asks the storage nodes named in `copies` to check their logs for damage, and waits until they finish.
 
-    `moved` is called with every report. Stops waiting if no node sends a report for `silence_s`.
+    Returns the last report of each node. The callback `moved` gets every report. Stops waiting if no node sends a
+    report for `silence_s` seconds.
     """
     bus, names = process.require_bus(), placement.topics(volume)
     results = TopicPartition(names.node_replies, 0)
@@ -251,7 +255,10 @@ async def ask(
 async def _reports(
     process: Process, heard: AsyncIterator[Sequence[Record]], waiting: set[str]
 ) -> list[VolumeScrubReported]:
-    """Waits for the next progress reports of a log check whose request ids are in `waiting`. Skips other records."""
+    """Waits for the next progress reports from storage nodes that are checking their logs, and returns them.
+
+    Reads records from `heard`, and keeps only the reports whose request id is in `waiting`.
+    """
     while True:
         found = []
         for record in await anext(heard):

@@ -83,9 +83,10 @@ class Appended(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def checked(records: Iterable[bytes], what: str, limits: sequencer.Limits | None = None) -> list[bytes]:
-    """Returns `records` as a list. Raises VolumeLimitError that names the first record that is too large.
+    """Checks the size of each record, and returns `records` as a list.
 
-    `what` is the word for a record in the message.
+    Raises VolumeLimitError for the first record that is too large. The error message names it by the noun `what` and
+    its number.
     """
     limits = limits or sequencer.Limits()
     found = list(records)
@@ -196,9 +197,9 @@ def _merged(ranges: list[Durable]) -> list[Durable]:
 
 
 def ended(done: Appended, total: int, what: str, volume: str = placement.DEFAULT_VOLUME) -> errors.PartlyAppendedError:
-    """Creates the error for an append that stopped before its last record. `done` is the result of that append.
+    """Creates the error for an append that stopped early. `done` is its result, and `total` its number of records.
 
-    `what` is the word for a record in the message: `line` or `record`.
+    `what` is the word that the error message uses for a record: "line" or "record".
     """
     if not done.acknowledged and len(done.unknown) <= 1:
         return errors.PartlyAppendedError(done.error)  # it was the first part, so its error is sufficient

@@ -28,7 +28,7 @@ _SIZE_BYTES = {"MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 << 40}
 
 
 class Rule(msgspec.Struct, frozen=True, kw_only=True):
-    """Limits for the age and size of a volume's records."""
+    """The retention rule of a volume: the maximum age of its records, and the maximum size of its log."""
 
     volume: str
     age_ms: int
@@ -66,7 +66,7 @@ def retain(
 
 
 def parsed(age: str | None, size: str | None, *, forever: bool) -> tuple[int, int] | None:
-    """Parses the options of `retain` into milliseconds and bytes.
+    """Parses the command-line options for a volume's retention. Returns the age in milliseconds and the size in bytes.
 
     Returns None if no option is given. Raises UsageError.
     """
@@ -101,7 +101,7 @@ async def _retain(ctx: typer.Context, volume: str, given: tuple[int, int] | None
 
 
 async def set_rule(bus: Bus, volume: str, age_ms: int, bytes_max: int, *, clock: clocks.Clock) -> None:
-    """Limits a volume's records to `age_ms` and `bytes_max`; 0 for no limit. Raises UsageError."""
+    """Sets a volume's retention: the maximum age and total size of its records. 0 means no limit. Raises UsageError."""
     await bus.create_topics(topics.specs(volume))
     event = VolumeRetentionSet(volume=volume, age_ms=age_ms, bytes=bytes_max)
     record = publisher.record_of(
@@ -168,7 +168,7 @@ async def _trim(ctx: typer.Context, volume: str, before: str) -> Trimmed:
 
 
 async def give_up(bus: Bus, volume: str, before: str, *, registry: TypeRegistry, clock: clocks.Clock) -> Trimmed:
-    """Allows the volume to delete all records before an LSN or a time (`before`).
+    """Allows the volume to delete its old records. `before` is the LSN or the time of the first record to keep.
 
     Raises UsageError, NotTrimmedError or NodeUnavailableError.
     """

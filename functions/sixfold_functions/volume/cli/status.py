@@ -109,7 +109,10 @@ def _lacks_backup(state: VolumeState) -> list[Text]:
 
 
 def _kept(state: VolumeState) -> list[Text]:
-    """Returns a status line with the first LSN that is kept and the log size; an empty list if nothing was deleted."""
+    """Returns a list with one status line, which shows the oldest LSN that the volume keeps and the size of its log.
+
+    The list is empty if no records were deleted.
+    """
     sizes = [copy.log_bytes for copy in state.copies if copy.log_bytes is not None]
     firsts = [copy.first_lsn for copy in state.copies if copy.first_lsn is not None]
     if max(firsts, default=1) == 1:
@@ -119,7 +122,7 @@ def _kept(state: VolumeState) -> list[Text]:
 
 
 def _change(state: VolumeState) -> list[Text]:
-    """Describes a node's replacement in progress, or a membership that a write quorum has not stored yet."""
+    """Describes a running replacement of a storage node, or a change of nodes that still waits for a write quorum."""
     if not state.replaced:
         return [] if state.settled else [Text("⇄  a change of the copies waits for a write quorum", style="yellow")]
     (new,) = (copy for copy in state.copies if copy.copy == state.replacement)
@@ -185,9 +188,9 @@ def records(found: ReadResult) -> RenderableType:
 
 
 def pages(found: ReadResult) -> Iterator[str]:
-    """Formats many records as plain lines, some thousand at a time.
+    """Formats the records in `found` as plain text, one line each. Yields a few thousand lines at a time.
 
-    A table of a million rows would take minutes.
+    It uses no table, because formatting a table of a million rows would take minutes.
     """
     yield f"from copy {found.copy}"
     for start in range(0, len(found.payloads), PAGE_ROWS):

@@ -82,7 +82,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
 def seal_file_key(data_key: DataKey, name: str, entropy: Entropy) -> tuple[Envelope, FileCipher]:
     """Creates a random key for the file `name`.
 
-    Returns the key encrypted with `data_key`, and a cipher that uses it.
+    Returns the new key, encrypted with `data_key`, and a cipher that uses the new key.
     """
     file_key, iv = entropy(KEY_BYTES), entropy(IV_BYTES)
     wrapped = AESGCM(data_key.plaintext).encrypt(iv, file_key, _of_file(data_key.kms_key, name))
@@ -124,7 +124,7 @@ class FileCipher:
     def seal(self, purpose: bytes, position: int, number: int, size: int, plaintext: bytes) -> bytes:
         """Encrypts `plaintext` with AES-GCM. Returns salt (16 bytes), counter (4), ciphertext and tag (16), joined.
 
-        The other arguments are authenticated but not stored. `open` needs the same values.
+        The other arguments are authenticated but not stored. To decrypt, pass the same values to the method `open`.
         """
         if self._count == COUNTS_MAX:
             self._salt, self._count = self._entropy(SALT_BYTES), 0
@@ -134,9 +134,10 @@ class FileCipher:
         return self._salt + counter + self._session(self._salt).encrypt(_nonce(counter), plaintext, bound)
 
     def open(self, purpose: bytes, position: int, number: int, size: int, sealed: bytes) -> bytes | None:
-        """Decrypts the result of `seal`.
+        """Decrypts `sealed`, a part of the file that the method `seal` encrypted.
 
-        Returns None if it was changed, or if the other arguments or the file differ.
+        Returns None if the part was modified, is from another file, or was encrypted with other values of the
+        arguments.
         """
         if len(sealed) < OVERHEAD_BYTES:
             return None

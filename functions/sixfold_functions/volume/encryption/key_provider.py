@@ -34,7 +34,7 @@ RETRY_MAX_S = 10.0
 
 
 class KeyProvider:
-    """Requests data keys from KMS for one storage node or backup. `label` names it in messages."""
+    """Requests data keys from KMS for one storage node or backup. Messages call this node or backup by its `label`."""
 
     def __init__(self, process: Process, settings: KeySettings, *, label: str, context: dict[str, str]) -> None:
         """Creates a provider of data keys for one owner: a storage node, a backup or a database.

@@ -56,7 +56,7 @@ class Keyring:
         return f"Keyring({', '.join(key.id for key in self._keys.values())})"
 
     def use(self, key: DataKey, *, reencrypt: bool) -> None:
-        """Uses `key` for new files from now on."""
+        """Encrypts new files with `key` from now on. With `reencrypt`, older files must be re-encrypted too."""
         self._keys[key.blob] = key
         self.current, self.reencrypt = key, reencrypt
 
@@ -68,7 +68,10 @@ class Keyring:
         return None if self.current is None else seal_file_key(self.current, name, self._entropy)
 
     def open(self, envelope: Envelope, name: str) -> FileCipher:
-        """Returns the cipher for an existing file. Raises KeyMissingError or KeyWrongError."""
+        """Returns the cipher for the existing file `name`. `envelope` holds the file's encrypted key.
+
+        Raises KeyMissingError or KeyWrongError.
+        """
         key = self._keys.get(envelope.data_key)
         if key is None:
             raise KeyMissingError(

@@ -69,7 +69,7 @@ Redo = (
 
 
 def entry_of(event: VolumeRedoBatch, place: P) -> Entry[P]:
-    """Describes the batch `event` for the node's log, without its records. `place` is where it is stored on disk."""
+    """Returns the log entry for the batch `event`: its LSNs and epochs, and `place`, the batch's location on disk."""
     return Entry(
         first_lsn=event.first_lsn,
         last_lsn=event.first_lsn + len(event.payloads) - 1,
@@ -84,7 +84,8 @@ def entry_of(event: VolumeRedoBatch, place: P) -> Entry[P]:
 class Acceptor(Generic[P]):
     """State machine of one storage node.
 
-    `take` applies an event and says whether to store it. `acknowledgement` returns the acknowledgement to send.
+    The method `take` applies an event from the writer, and returns whether the event must be stored on disk. The method
+    `acknowledgement` returns the message that the node must send to the writer.
     """
 
     def __init__(self, volume: str, copy: str) -> None:
@@ -160,7 +161,7 @@ class Acceptor(Generic[P]):
     def take(self, event: Redo, place: P) -> bool:
         """Applies an event that the writer sent to this node. Returns True if the node's state changed.
 
-        The caller must then store the event on disk, at `place`.
+        `place` is the event's position on disk. If the result is True, the caller must store the event there.
         """
         if event.volume != self.volume or event.epoch < self.epoch:
             return False  # another volume, or the writer of an older epoch
@@ -222,11 +223,12 @@ class Acceptor(Generic[P]):
     def begin_at(self, end: End, clock_ms: int) -> bool:
         """Replaces the node's log by an empty one that continues after `end`, a position in another node's log.
 
-        All records up to `end` must be durable, and this node must be in an epoch in which that was known. Otherwise a
-        later truncation could remove them. `clock_ms` is the other node's highest timestamp.
+        All records up to `end` must be durable, and this node must be in an epoch in which they were known to be
+        durable. Otherwise a later truncation could remove them. `clock_ms` is the other node's highest timestamp.
 
-        Returns False, and changes nothing, if this node already has the record at `end`: its later records may be
-        durable. A log with a different record at `end` is replaced, because none of its later records can be durable.
+        Returns False, and changes nothing, if this node already has the record at `end`, because the records after it
+        may be durable. If this node has a different record there, no later record can be durable, so the log is
+        replaced.
         """
         if end.last_lsn <= self.prefix.chained_lsn or self.prefix.has(end.last_lsn, end.origin_epoch):
             return False
@@ -277,7 +279,8 @@ class Acceptor(Generic[P]):
     def _agree(self, event: VolumeRedoBatch) -> None:
         """Marks this node's records before the batch `event` as durable, if they match the writer's log.
 
-        They match if the node has the record that `event` names as its predecessor. That record must be durable.
+        Each batch names the record that precedes it. The logs match if this node has that record. Nothing is marked
+        unless the batch also reports that record as durable.
         """
         lsn = event.backlink_lsn
         if self.commit_lsn < lsn <= event.durable_lsn and self.prefix.has(lsn, event.backlink_epoch):
@@ -358,7 +361,7 @@ class Acceptor(Generic[P]):
         return max(agreed, self.commit_lsn)
 
     def state(self) -> NodeState[P]:
-        """Returns the node's protocol state, which a checkpoint stores and `restore` loads."""
+        """Returns the storage node's protocol state for a checkpoint. The method `restore` loads this state."""
         return NodeState(
             incarnation=self.incarnation,
             epoch=self.epoch,

@@ -19,7 +19,10 @@ def make(counter: int, tag: int) -> int:
 
 
 def after(epoch: int, tag: int) -> int:
-    """Returns the epoch for the writer after `epoch`: the counter plus one, with the new writer's random `tag`."""
+    """Returns the epoch that follows `epoch`, for a new writer.
+
+    An epoch consists of a counter, which grows by one, and `tag`, a random number that the new writer has chosen.
+    """
     return make(counter(epoch) + 1, tag)
 
 

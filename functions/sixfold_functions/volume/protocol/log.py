@@ -42,7 +42,7 @@ class Entry(NamedTuple, Generic[P]):
 
 
 class End(NamedTuple):
-    """A position in a log, after a batch: the last LSN and what a node must know to continue from there."""
+    """The end of a log after some batch: the last LSN, and the state that a node needs to append further batches."""
 
     last_lsn: int = 0
     origin_epoch: int = 0
@@ -94,7 +94,7 @@ class Prefix(Generic[P]):
         """Highest LSN known to exist after the prefix."""
 
     def begin(self, floor: End) -> None:
-        """Makes an empty log start after the position `floor`. The earlier records are in a backup."""
+        """Makes an empty log start after the position `floor`. The records up to that position are in a backup."""
         assert not self._entries, self._entries
         self._floor = self.end = floor
 
@@ -113,12 +113,12 @@ class Prefix(Generic[P]):
 
     @property
     def compacted_lsn(self) -> int:
-        """Last LSN of the final batches, which can no longer change and which this log no longer holds in memory."""
+        """Returns the last LSN of the batches that can no longer change and that were removed from memory."""
         return self._floor.last_lsn
 
     @property
     def floor_epoch(self) -> int:
-        """The writer epoch in which the record at `compacted_lsn`, the last one removed from memory, was written."""
+        """The epoch in which a writer wrote the last record that this log has removed from memory."""
         return self._floor.origin_epoch
 
     @property
@@ -128,11 +128,11 @@ class Prefix(Generic[P]):
 
     @property
     def chained_lsn(self) -> int:
-        """Last LSN that the log reaches without a gap, counting also received batches that are not added to it yet."""
+        """The last LSN before the first gap, counting the log and the received batches that wait to be appended."""
         return self._staged[-1].last_lsn if self._staged else self._branch_lsn
 
     def _chained_epoch(self) -> int:
-        """Returns the epoch in which the last record before the log's first gap (`chained_lsn`) was first written."""
+        """Returns the epoch in which the last record before the log's first gap was originally written."""
         if self._staged:
             return self._staged[-1].origin_epoch
         lsn = self._branch_lsn
@@ -142,11 +142,14 @@ class Prefix(Generic[P]):
         return next((entry.origin_epoch for entry in self.between(lsn, lsn)), 0)
 
     def knows(self, entry: Entry[P]) -> bool:
-        """Whether the log already has the batch `entry`, before or after a gap."""
+        """Whether the log already has the batch `entry`. A batch that is stored after a gap in the log also counts."""
         return entry.first_lsn <= self.chained_lsn or entry.first_lsn in self._islands
 
     def hold(self, entry: Entry[P]) -> bool:
-        """Keeps a new batch until `connect` adds it to the log. Returns False if too many batches wait after a gap."""
+        """Keeps a new batch until the method `connect` adds it to the log.
+
+        Returns False, and does not keep the batch, if too many batches already wait for missing earlier records.
+        """
         self.seen_lsn = max(self.seen_lsn, entry.last_lsn)
         if entry.first_lsn == self.chained_lsn + 1:
             self._follow(entry)
@@ -157,7 +160,7 @@ class Prefix(Generic[P]):
         return True
 
     def _follow(self, entry: Entry[P] | None) -> None:
-        """Queues the batch `entry` to be appended to the log, with all waiting batches that follow it without a gap."""
+        """Queues the batch `entry` for the log, and also batches that arrived early and continue it without a gap."""
         while entry is not None and entry.backlink_epoch == self._chained_epoch():
             self._staged.append(entry)
             entry = self._islands.pop(entry.last_lsn + 1, None)
@@ -178,7 +181,7 @@ class Prefix(Generic[P]):
         self._base = None
 
     def connect_durable(self, durable_lsn: int) -> bool:
-        """Appends the waiting batches up to `durable_lsn` to the log. Returns True if it appended any.
+        """Appends received batches up to `durable_lsn` that are not yet in the log. Returns True if it appended any.
 
         The new batches may replace old ones at the end of the log, and the old ones may be durable. So the log must not
         get shorter: nothing is appended until the new batches reach at least its current end.
@@ -201,7 +204,10 @@ class Prefix(Generic[P]):
         del self._staged[:count]
 
     def release(self, commit_lsn: int) -> None:
-        """Marks the batches up to `commit_lsn` as final: they can no longer change. `take_released` returns them."""
+        """Marks the batches up to `commit_lsn` as final: they can no longer change.
+
+        The caller can get these batches from the method `take_released`.
+        """
         if self._entries and self._entries[0].last_lsn <= commit_lsn:
             count = bisect.bisect_right(self._entries, commit_lsn, key=lambda entry: entry.last_lsn)
             self._floor = self._ends[count - 1]
@@ -209,9 +215,9 @@ class Prefix(Generic[P]):
             del self._entries[:count], self._ends[:count]
 
     def take_released(self) -> list[Entry[P]]:
-        """Returns and forgets the batches that can no longer change, in LSN order.
+        """Returns the batches that can no longer change, in LSN order, and removes them from memory.
 
-        The caller must index them on disk.
+        The caller must add them to the storage node's index on disk.
         """
         released, self._released = self._released, []
         return released
@@ -219,7 +225,7 @@ class Prefix(Generic[P]):
     def forget_islands(self) -> None:
         """Drops all batches that are not part of the gap-free log yet, such as those that arrived after a gap.
 
-        Also cancels an earlier call of `branch`.
+        Also cancels the effect of the method `branch`, which lets new batches continue the log from an earlier LSN.
         """
         self._staged.clear()
         self._islands.clear()
@@ -233,9 +239,9 @@ class Prefix(Generic[P]):
         self._chain()
 
     def branch(self, last_lsn: int) -> None:
-        """Lets new batches continue the log after the earlier LSN `last_lsn`.
+        """Moves the point at which new batches continue the log back to `last_lsn`.
 
-        The old batches above that LSN stay until `connect` replaces them.
+        The old batches above that LSN stay until the method `connect` replaces them with the new ones.
         """
         self._unstage()
         self._base = last_lsn
@@ -254,9 +260,9 @@ class Prefix(Generic[P]):
         self.end = self._ends[-1] if self._ends else self._floor
 
     def has(self, lsn: int, origin_epoch: int) -> bool:
-        """Whether a batch that is still in memory ends at `lsn` and was first written in `origin_epoch`.
+        """Returns whether a batch in memory ends at `lsn` and was first written in the epoch `origin_epoch`.
 
-        If so, all records before it are the same as in any other log that contains this batch.
+        If so, this log and any other log with the same batch have identical records up to that batch.
         """
         return any((entry.last_lsn, entry.origin_epoch) == (lsn, origin_epoch) for entry in self.between(lsn, lsn))
 
@@ -266,9 +272,9 @@ class Prefix(Generic[P]):
             self.branch(last_lsn)
 
     def missing(self, known_lsn: int) -> tuple[int, int]:
-        """First and last LSN of the first gap; (0, 0) if there is none.
+        """Returns the first and last LSN of the first range of records that this node lacks; (0, 0) if it lacks none.
 
-        The caller knows that records up to `known_lsn` exist.
+        `known_lsn` is the highest LSN that the caller knows to exist.
         """
         first = self.chained_lsn + 1
         last = max(known_lsn, self.seen_lsn)
@@ -286,14 +292,14 @@ class Prefix(Generic[P]):
     def state(self) -> PrefixState[P]:
         """Returns the batches in memory and the log's position, to be saved in a checkpoint.
 
-        First call `take_released`, so that no batches are waiting for the caller.
+        Call the method `take_released` first: the result does not include the batches that it returns.
         """
         assert not self._released, self._released
         islands = list(self._islands.values())
         return PrefixState(self._floor, list(self._entries), list(self._staged), islands, self._base, self.seen_lsn)
 
     def restore(self, state: PrefixState[P]) -> None:
-        """Sets the part of a node's log that is in memory to `state`, which comes from a checkpoint."""
+        """Restores the in-memory list of the batches that a storage node has. `state` comes from a checkpoint."""
         self._floor, self._base, self.seen_lsn = state.floor, state.base, state.seen_lsn
         self.end = self._floor
         self._entries, self._staged = list(state.entries), list(state.staged)

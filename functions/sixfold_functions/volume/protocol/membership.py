@@ -47,7 +47,7 @@ class Membership:
 
     @property
     def settled(self) -> bool:
-        """Whether a write quorum has stored this membership. The previous one is then no longer needed for quorums."""
+        """Whether a write quorum has stored this set of nodes. If so, quorums no longer need the previous set."""
         return not self.previous
 
     @property
@@ -84,14 +84,14 @@ class Membership:
         return next(copy for copy in old if copy not in new), next(copy for copy in new if copy not in old)
 
     def place(self, copy: str) -> placement.Place | None:
-        """Name, zone and partition of the node `copy`, even if it was removed.
+        """Returns the name, zone and partition of the storage node named `copy`, even if the node was removed.
 
-        None if the volume never had this node.
+        Returns None if the volume never had this node.
         """
         return next((place for place in self.places if place.copy == copy), None)
 
     def is_removed(self, copy: str) -> bool:
-        """Whether `copy` was removed. A removed node never becomes a member again."""
+        """Whether the storage node `copy` was removed from the volume. A removed node never becomes a member again."""
         return self.version > 0 and self.settled and copy not in self.members
 
     # -- changes ---------------------------------------------------------------------------------------------------
@@ -99,8 +99,8 @@ class Membership:
     def replacing(self, copy: str, taken: Iterable[placement.Place] = ()) -> Membership:
         """Returns the membership that starts the replacement of the node `copy` by a new node in the same zone.
 
-        `taken` lists nodes that other writers may have added. Their names and partitions are not used again. Raises
-        MembershipError.
+        `taken` lists nodes that other writers may have added. The new node gets none of their names or partitions.
+        Raises MembershipError.
         """
         self._check_settled()
         if self.change is not None:
@@ -126,11 +126,14 @@ class Membership:
         )
 
     def replaced(self) -> Membership:
-        """Returns the volume's set of nodes after a node replacement, without the old node. Raises MembershipError."""
+        """Returns the membership that completes a node replacement: the old node is removed. Raises MembershipError."""
         return self._only(1)
 
     def undone(self) -> Membership:
-        """Returns the membership that cancels a replacement: the new node is removed. Raises MembershipError."""
+        """Returns the membership (set of storage nodes) after the running replacement of a node is cancelled.
+
+        The new node is no longer a member. Raises MembershipError.
+        """
         return self._only(0)
 
     def _only(self, index: int) -> Membership:
@@ -151,9 +154,9 @@ class Membership:
         return dataclasses.replace(self, epoch=epoch)
 
     def settle(self) -> Membership:
-        """Returns a copy of this membership in which the node sets of the previous version no longer count for quorums.
+        """Returns a copy of this membership in which quorums no longer need the previous version's sets of nodes.
 
-        Call it once a write quorum has stored this membership.
+        Call this method once a write quorum has stored this membership.
         """
         return dataclasses.replace(self, previous=())
 

@@ -70,7 +70,10 @@ def belongs_to_system(volume: str) -> bool:
 
 
 def starting(volume: str, copies: str = "all") -> str:
-    """Returns the command that starts the storage nodes `copies` of `volume`, as a hint for error messages."""
+    """Returns the shell command that starts a volume's storage nodes, as a hint for error messages.
+
+    `copies` has the names of the nodes, or is "all".
+    """
     if database := _database_of(volume):
         return f"sixfold start mysql.storage.{database}"
     return f"sixfold volume start {copies}" if volume == DEFAULT_VOLUME else f"sixfold volume serve {volume}"
@@ -83,7 +86,10 @@ def by_zone(copies: Iterable[str], places: Places = PLACES) -> dict[str, list[st
 
 
 def expand(name: str, places: Places = PLACES) -> tuple[str, ...]:
-    """Nodes selected by a node's name, a zone or `all`; empty for an unknown name."""
+    """Returns the storage nodes that `name` selects. It can be a node's name, a zone, or the word "all".
+
+    An unknown name selects no node.
+    """
     return tuple(place.copy for place in places if name in (place.copy, place.zone, "all"))
 
 
@@ -93,6 +99,9 @@ def describe(copies: Iterable[str], places: Places = PLACES) -> str:
 
 
 def following(zone: str, places: Places) -> Place:
-    """Returns name, zone and partition for a new node in `zone`. No node in `places` has that name or partition."""
+    """Returns the name, zone and partition for a new storage node in `zone`.
+
+    `places` lists the known nodes. The new name and partition differ from all of theirs.
+    """
     number = max(int(place.copy[len(zone) :]) for place in places if place.zone == zone) + 1
     return Place(f"{zone}{number}", zone, max(place.partition for place in places) + 1)

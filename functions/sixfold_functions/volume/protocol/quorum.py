@@ -40,7 +40,10 @@ class Quorum:
         return self.write + self.read > self.copies and 2 * self.write > self.copies
 
     def durable_lsn(self, lsns: Iterable[int]) -> int:
-        """Highest LSN that a write quorum holds: the fourth-highest of `lsns`; 0 if there are fewer."""
+        """Returns the highest LSN that a write quorum (by default four nodes) has. `lsns` has one LSN per node.
+
+        Returns 0 if there are fewer LSNs than the quorum needs.
+        """
         ranked = sorted(lsns, reverse=True)
         return ranked[self.write - 1] if len(ranked) >= self.write else 0
 
@@ -56,9 +59,10 @@ class Quorum:
         return all(sum(copy in copies for copy in members) >= self.write for members in sets)
 
     def lacks(self, copies: Collection[str], sets: Sets) -> int:
-        """Returns how many nodes must be added to the nodes `copies` to form a write quorum.
+        """Returns how many more storage nodes are needed for a write quorum, in addition to those in `copies`.
 
-        The number is computed for each of the node sets `sets`, and the highest one is returned.
+        `sets` lists sets of nodes, each of which needs its own quorum. The result is the highest number that any set
+        lacks.
         """
         return max(self.write - sum(copy in copies for copy in members) for members in sets)
 

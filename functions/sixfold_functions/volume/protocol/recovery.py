@@ -162,9 +162,9 @@ class Recovery:
         return [copy for copy, ack in self.reports.items() if tracker.is_newer(ack, self.membership)]
 
     def learn(self, membership: Membership, now: float) -> bool:
-        """Switches to `membership`, a set of storage nodes, if it is newer than the known one. Returns True if so.
+        """Switches to `membership`, a set of storage nodes, if it is newer than the known set. Returns True if so.
 
-        It comes from a node or a writer. After a switch, the epoch must be started on the new members, too.
+        A node or a writer reported this set. After a switch, the new nodes must also enter the epoch of this recovery.
         """
         if membership.key <= self.membership.key or (self.state, RecoveryEvent.MEMBERS_LEARNT) not in TRANSITIONS:
             return False
@@ -175,7 +175,10 @@ class Recovery:
         return True
 
     def on_time(self, now: float) -> None:
-        """Chooses the node whose log the new writer continues, once all nodes have replied or the wait is over."""
+        """Chooses the storage node with the most up-to-date log, which the new writer will continue.
+
+        Does nothing until all nodes have replied, or the time to wait for them has run out.
+        """
         if self.state is not State.GATHERING or self._grace_until is None:
             return
         if self.newer():

@@ -1,12 +1,12 @@
 """Codecs for the two events of each append: the redo batch and its acknowledgement.
 
-A node stores a batch as received. It only needs to know how many records the batch has and where its last consistency
-point is. An Avro array can state its size in bytes, so that readers can skip it (Avro 1.12, "Arrays": a negative count
-is followed by the block's size). Any Avro reader can read such a batch. `decode_header` reads it in a time that does
-not grow with the number of records.
+A node stores a batch as received. It only needs to know how many records the batch has and where the batch's last
+consistency point is. An Avro array can state its size in bytes, so that readers can skip it (Avro 1.12, "Arrays": a
+negative count is followed by the block's size). Any Avro reader can read such a batch. The function `decode_header`
+skips the records, so its time does not grow with their number.
 
-Acknowledgements have the bytes that their Avro codec would write. They repeat most of their fields, so they are encoded
-and decoded from earlier results.
+Acknowledgements are encoded to the same bytes as by the general Avro codec. Most of their fields rarely change, so
+encoding and decoding reuse cached results.
 """
 
 from __future__ import annotations
@@ -118,7 +118,10 @@ def encode(batch: VolumeRedoBatch) -> bytes:
 
 
 def encode_ack(ack: VolumeNodeAcknowledged) -> bytes:
-    """Encodes `ack` in Avro. The bytes are the same as from the general encoder, but repeated values are cached."""
+    """Encodes a storage node's acknowledgement in Avro.
+
+    The result is the same as from Sixfold's general Avro encoder, but the bytes of repeated field values are cached.
+    """
     long, text = _repeated_long, _repeated_text
     return b"".join(
         (
@@ -192,7 +195,7 @@ class _Skimmer:
         return -count, end
 
     def last(self, end: int) -> int:
-        """Decodes the last number of the Avro array of `long` whose items end at the position `end`."""
+        """Decodes the last number of an Avro array of integers. `end` is the byte position at which its items end."""
         start = end - 1
         while self.data[start - 1] & 0x80:
             start -= 1
@@ -202,8 +205,9 @@ class _Skimmer:
 def decode_header(data: bytes) -> VolumeRedoBatch | None:
     """Decodes the header fields of a batch, and skips the content of its records.
 
-    In the result, each record is empty, and only the last consistency point (end of an append) is listed. Returns None
-    if the batch must be decoded in full: it has an older version, contains append requests, or is damaged.
+    In the result, each record is empty. Of the batch's consistency points (the LSNs at which an append ends), only the
+    last is listed. Returns None if the batch must be decoded in full: because it has an older format version, contains
+    append requests, or is damaged.
     """
     if not data.startswith(_PREFIX):
         return None

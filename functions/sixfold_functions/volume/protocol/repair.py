@@ -94,7 +94,7 @@ class RepairPlan:
         self._gaps: dict[str, _Gap] = {}
 
     def on_ack(self, ack: VolumeNodeAcknowledged, epoch: int, now: float) -> None:
-        """Notes what the node that sent `ack` still lacks in `epoch`."""
+        """Notes which records of the writer's `epoch` a storage node still lacks, given its acknowledgement `ack`."""
         need = self._need(ack, epoch)
         if need is None:
             self._gaps.pop(ack.copy, None)
@@ -157,7 +157,7 @@ class RepairPlan:
         return now - max(gap.tried_at, gap.since) >= wait_s
 
     def sent(self, copy: str, last_lsn: int, now: float) -> None:
-        """Notes that the missing records up to `last_lsn` were sent to the node `copy`. The node may lack more."""
+        """Notes that the node `copy` was sent its missing records up to `last_lsn`. It may still lack later ones."""
         if (gap := self._gaps.get(copy)) is not None:
             gap.tried_at, gap.sent_lsn = now, max(gap.sent_lsn, last_lsn)
 
@@ -237,12 +237,15 @@ class Ask(NamedTuple):
 
 
 def own(node: Acceptor[Any], position: int) -> Own:
-    """Summarizes the log of `node`: its epoch, its end and its first gap. `position` is its offset on the bus."""
+    """Summarizes the log of a storage node: its epoch, its end and its first gap.
+
+    `position` is the offset up to which the node has read its partition of the bus.
+    """
     return Own(position, node.epoch, node.begun, node.prefix.chained_lsn, node.missing()[1])
 
 
 def beginning(answer: VolumeReadReplied) -> VolumeLogTruncated | None:
-    """Builds, from another node's reply, the event that says at which LSN that node's epoch began.
+    """Builds the event that says at which LSN another storage node's epoch began. `answer` is a reply from that node.
 
     Returns None if the reply does not have this LSN.
     """
@@ -258,18 +261,19 @@ def beginning(answer: VolumeReadReplied) -> VolumeLogTruncated | None:
 
 
 def leads(peer: VolumeNodeAcknowledged, mine: Own) -> bool:
-    """Whether this node (`mine`) can trust the records of the node that sent the acknowledgement `peer`.
+    """Whether this storage node can trust the records of another node.
 
-    The other node's epoch must not be older than this node's. The other node must also have all records up to the start
-    of its epoch.
+    `mine` is this node's state, and `peer` is an acknowledgement from the other node. The other node's epoch must not
+    be older than this node's. The other node must also have all records up to the start of its own epoch.
     """
     return peer.log_epoch == peer.epoch >= mine.epoch
 
 
 def taken(answer: VolumeReadReplied, batches: Iterable[VolumeRedoBatch], mine: Own) -> list[Redo]:
-    """Converts another node's reply to events that this node (`mine`) can apply as if the writer had sent them.
+    """Converts another node's reply to events that this node can apply as if the writer had sent them.
 
-    Returns no events if the other node is in an older epoch, or if its log has not caught up with its own epoch.
+    `mine` is this node's state. Returns no events if the other node is in an older epoch, or lacks records from before
+    the start of its own epoch.
     """
     peer = answer.status
     if not leads(peer, mine):
@@ -323,7 +327,10 @@ class GossipPlan:
         self._outstanding: Ask | None = None
 
     def use(self, peers: Sequence[str]) -> None:
-        """Sets the peers, after a membership change. Applies from the next round on."""
+        """Sets which other storage nodes this node asks for missing records, after a membership change.
+
+        The new list applies from the next round of requests on.
+        """
         self._peers = tuple(peers)
         self._unheard.intersection_update(peers)
 
@@ -332,9 +339,9 @@ class GossipPlan:
         return not (mine.lacks or self._checks())
 
     def due(self, mine: Own, now: float) -> Ask | None:
-        """Returns the next request that this storage node should send to a peer, or None.
+        """Returns the next request that this storage node should send to another node; None if none is due.
 
-        `mine` is the node's state. Call this method regularly and after each reply.
+        `mine` is a summary of this node's own log. Call this method regularly and after each reply.
         """
         if self._outstanding is not None:
             return None
@@ -358,7 +365,10 @@ class GossipPlan:
         return bool(self._unheard) and self._checks_left > 0
 
     def _moved(self, mine: Own, *, checking: bool) -> bool:
-        """Whether this node's log (`mine`) has changed since the last check. If so, it need not ask other nodes now."""
+        """Whether this node's log has changed since the last check. If so, the node need not ask its peers now.
+
+        `mine` is the current state of the log.
+        """
         last = self._last
         if last is None or mine.progress() != last.progress() or (mine.lacks and not last.lacks):
             return True
@@ -424,10 +434,10 @@ class GossipPlan:
 
 
 def sources(mine: Own, answers: Iterable[VolumeReadReplied]) -> list[str]:
-    """Returns the nodes from which this node (`mine`) can copy a new log, if its missing records no longer exist.
+    """Returns the storage nodes from which this node can copy a whole new log. `mine` is this node's state.
 
-    The new log starts at the oldest record of such a node. The node that keeps the most records comes first. The list
-    is empty if any node still has the missing records.
+    This is needed if the records that this node lacks were deleted everywhere. The list is empty if any node still has
+    them. The new log starts at the source node's oldest record. The node that keeps the most records comes first.
     """
     able = [each for each in answers if leads(each.status, mine) or each.status.epoch <= mine.epoch]
     able = [each for each in able if each.status.commit_lsn > mine.reached_lsn]
@@ -441,7 +451,10 @@ def _preference(answer: VolumeReadReplied) -> tuple[int, int, str]:
 
 
 def end_of(answer: VolumeReadReplied) -> End | None:
-    """Position at which the log of the peer that sent `answer` begins; None if the reply does not contain it."""
+    """Returns the position just before the first record that a peer still has, as given in the peer's `answer`.
+
+    Returns None if the answer does not contain this position.
+    """
     if not answer.floor_epoch:
         return None
     return End(
@@ -454,12 +467,12 @@ def end_of(answer: VolumeReadReplied) -> End | None:
 
 
 def leading(answer: VolumeReadReplied, mine: Own) -> list[Redo] | None:
-    """Returns the events that move this node (`mine`) into the epoch of the node that sent `answer`.
+    """Returns the events that move this node into the epoch of the other node, which sent `answer`.
 
-    Apply them before this node starts a new log from that node's position. Otherwise it could still receive a
-    truncation of an older epoch, which would remove durable records.
+    `mine` is this node's state. Apply the events before this node starts a new log at the other node's position.
+    Otherwise this node could still receive a truncation of an older epoch, which would remove durable records.
 
-    The list is empty if this node needs no such events. Returns None if they cannot be built from `answer`.
+    Returns an empty list if no events are needed, and None if they cannot be built from `answer`.
     """
     if answer.status.epoch < mine.epoch or (answer.status.epoch == mine.epoch and mine.begun):
         return []
@@ -467,9 +480,9 @@ def leading(answer: VolumeReadReplied, mine: Own) -> list[Redo] | None:
 
 
 def durable(volume: str, end: End, epoch: int) -> VolumeRedoBatch:
-    """Creates a batch without records that declares all records up to `end` durable.
+    """Creates an empty batch that tells a storage node that all records up to the log position `end` are durable.
 
-    A node that has the record at `end` needs nothing else, because its own log is correct up to there.
+    A node that has the record at that position needs no other repair, because its own log is correct up to there.
     """
     return VolumeRedoBatch(
         volume=volume,

@@ -90,15 +90,15 @@ class ConsistencyPoint(NamedTuple):
 
     @property
     def last_lsn(self) -> int:
-        """LSN of the last record of this group."""
+        """LSN of the last record in this group of records, which all belong to one append."""
         return self.first_lsn + len(self.records) - 1
 
 
 class Replica:
     """Decides which records a read replica may apply. It does no I/O.
 
-    Pass it the writer's batches and the announcements of the durable LSN. `take_points` then returns the durable
-    records in order, each of them once.
+    The caller passes in the writer's batches and the announcements of the durable LSN. The method `take_points` returns
+    the durable records in order, each of them once.
     """
 
     def __init__(
@@ -111,8 +111,8 @@ class Replica:
     ) -> None:
         """Creates the protocol's state for a replica that has already applied all records up to `start_lsn`.
 
-        If `start_lsn` is in the middle of an append, the rest of that append comes first. `held_records_max` and
-        `held_bytes_max` limit what is kept in memory until it can be applied.
+        If `start_lsn` is in the middle of an append, the replica begins with the remaining records of that append.
+        `held_records_max` and `held_bytes_max` limit the records that wait in memory until they can be applied.
         """
         self.volume = volume
         self.epoch = 0
@@ -169,7 +169,7 @@ class Replica:
             self._advance()
 
     def on_answer(self, status: VolumeNodeAcknowledged, batches: Iterable[VolumeRedoBatch] = ()) -> None:
-        """Handles batches read from a node's log, and the status of the node when it read them."""
+        """Handles a storage node's reply to a read: `batches` from its log, and its `status` during the read."""
         if status.volume != self.volume:
             return
         self._claim(status.epoch, status.commit_lsn, 0)
@@ -270,7 +270,7 @@ class Replica:
     def take_points(self) -> list[ConsistencyPoint]:
         """Returns the records that may now be applied, grouped by append, in order.
 
-        Call it after each `on_…` method.
+        Call it after each call of the methods `on_redo`, `on_announcement` and `on_answer`.
         """
         points, self._points = self._points, []
         return points

@@ -18,7 +18,7 @@ from sixfold_functions.volume.protocol.log import PrefixState
 
 
 class Needs(NamedTuple):
-    """Four limits for the deletion of old records. A node may delete its records up to the lowest of these LSNs."""
+    """Four LSNs that each limit the deletion of old records. A node may delete its records up to the lowest one."""
 
     commit_lsn: int
     low_water_lsn: int
@@ -69,11 +69,11 @@ class _Holder(NamedTuple):
 
 
 class BackupPositions:
-    """Tracks up to which LSN each backup has a volume's records, and up to which LSN the user allows deletion.
+    """Tracks how far a volume's records may be deleted: the LSN that each backup has, and that the user allows.
 
-    Records that a backup still lacks are kept, by default without a time limit, because a backup cannot have gaps. For
-    readers (`ReadPoints`), records are kept only while they report every few seconds. Times are seconds of one
-    monotonic clock.
+    Records that a backup still lacks are kept, by default without a time limit, because a backup cannot have gaps. In
+    contrast, the class `ReadPoints` keeps records for a reader only while the reader reports every few seconds. Times
+    are seconds of one monotonic clock.
     """
 
     def __init__(self, patience_s: float = math.inf) -> None:
@@ -86,7 +86,7 @@ class BackupPositions:
         """Whether all earlier reports of backups have been read. Until then all records are kept."""
 
     def hold(self, backup: str, lsn: int, heard_at: float) -> None:
-        """Notes that `backup` has all records up to `lsn`."""
+        """Notes that the backup named `backup` has all records up to `lsn`. `heard_at` is the time of its report."""
         self._holders[backup] = _Holder(lsn, heard_at)
 
     def trim(self, lsn: int) -> None:
@@ -94,9 +94,10 @@ class BackupPositions:
         self.trimmed_lsn = max(self.trimmed_lsn, lsn)
 
     def backup_lsn(self, low_water_lsn: int, now: float) -> tuple[int, list[str]]:
-        """Returns the last LSN that all backups have, and the backups that were just dropped for not reporting.
+        """Returns the highest LSN that all backups have stored, and the names of backups that are no longer tracked.
 
-        The LSN is at most `low_water_lsn`, the LSN below which no reader reads.
+        This call stops tracking the backups that have not reported their position for too long. The returned LSN is at
+        most `low_water_lsn`, the LSN below which no reader reads.
         """
         lost = [name for name, holder in self._holders.items() if now - holder.heard_at > self._patience_s]
         for name in lost:
@@ -138,9 +139,10 @@ class ReadPoints:
         return self._hold(reader, _Reader(lsn, now))
 
     def hold_here(self, reader: str, lsn: int) -> bool:
-        """Notes that `reader`, in the writer's own process, reads at `lsn`.
+        """Notes that `reader`, which runs in the writer's own process, reads at `lsn`.
 
-        This lasts until `release`, with no timeout. Returns False if the LSN is too old: its data may be deleted.
+        The position is kept, with no timeout, until the method `release` is called. Returns False if the LSN is so old
+        that its data may already be deleted.
         """
         return self._hold(reader, _Reader(lsn, None))
 
@@ -156,7 +158,10 @@ class ReadPoints:
         self._readers.pop(reader, None)
 
     def low_water(self, durable_lsn: int, now: float) -> tuple[int, list[str]]:
-        """Returns the LSN below which no reader reads, and the readers that were just dropped for not reporting."""
+        """Returns (the LSN below which no reader needs records, the names of the readers that this call dropped).
+
+        A reader is dropped if it has not reported its position for too long.
+        """
         lost = [
             name
             for name, reader in self._readers.items()

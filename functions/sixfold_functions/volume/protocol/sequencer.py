@@ -96,10 +96,10 @@ class Batch(NamedTuple):
 
 
 class Sequencer(Generic[T]):
-    """Assigns LSNs to appends and forms batches.
+    """Assigns LSNs to appended records, and groups the records into batches.
 
-    Call `begin` first. `next_batch` returns batches until a limit is reached. `on_durable` returns the appends that
-    have become durable.
+    Call the method `begin` first. The method `next_batch` returns the next batch to send, unless a limit is reached.
+    The method `on_durable` returns the appends that have become durable.
     """
 
     def __init__(self, limits: Limits) -> None:
@@ -127,7 +127,7 @@ class Sequencer(Generic[T]):
 
     @property
     def backlink_epoch(self) -> int:
-        """Epoch in which the record at `last_lsn` was first written."""
+        """Returns the epoch in which the record with the highest assigned LSN was first written."""
         return self._last_origin
 
     @property
@@ -141,13 +141,13 @@ class Sequencer(Generic[T]):
         return self._clock_ms
 
     def promise(self, now_ms: int) -> int:
-        """Returns the timestamp for a heartbeat. All later records get a higher one."""
+        """Returns the timestamp for a heartbeat, and guarantees that all later records get a higher timestamp."""
         stamp = self.stamp(now_ms)
         self._clock_ms = stamp + 1
         return stamp
 
     def offer(self, append: Append[T]) -> None:
-        """Queues an append."""
+        """Adds an append request to the queue of those that wait to be sent."""
         self._waiting.append(append)
         self._waiting_bytes += append.payload_bytes
 
@@ -156,9 +156,9 @@ class Sequencer(Generic[T]):
         return len(self._waiting), self._waiting_bytes
 
     def _half(self) -> int:
-        """Returns half the number of appends that are not durable yet; 0 if that half is less than `HALF_MIN`.
+        """Returns half the number of appends that are not durable yet; 0 if that half is below the constant `HALF_MIN`.
 
-        Under high load, this limits the size of a batch, so that two batches are in flight.
+        Under high load, the result is the size limit of a batch, so that two batches are being sent at the same time.
         """
         half = (len(self._waiting) + len(self._sent)) // 2
         return half if half >= HALF_MIN else 0
@@ -178,7 +178,10 @@ class Sequencer(Generic[T]):
         return bool(self._window) and not full and not (half and len(self._waiting) >= half // 2)
 
     def next_batch(self, now_ms: int = 0) -> Batch | None:
-        """The next batch, with the timestamp for `now_ms`. None if no append waits or a limit is reached."""
+        """Builds the next batch from the waiting appends. `now_ms` is the current time, used for the batch's timestamp.
+
+        Returns None if no append waits, or if too many records or bytes are not yet durable.
+        """
         limits = self._limits
         room = limits.ahead_records_max - (self.last_lsn - self.durable_lsn)
         if not self._waiting or room <= 0 or self._window_bytes >= limits.window_bytes_max:
@@ -274,7 +277,7 @@ class Sequencer(Generic[T]):
         return [*self._sent, *self._waiting]
 
     def withdraw(self, append: Append[T]) -> bool:
-        """Removes a waiting append. Returns False if it already has an LSN and may still become durable."""
+        """Cancels an append that is not sent yet. Returns False if it already has an LSN and may become durable."""
         if append.taken or append not in self._waiting:
             return False
         self._waiting.remove(append)

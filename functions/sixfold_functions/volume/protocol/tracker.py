@@ -22,7 +22,7 @@ from sixfold_functions.volume.protocol.quorum import FOUR_OF_SIX, Quorum, Sets
 
 
 class NodeProgress(enum.Enum):
-    """How far a storage node has followed the writer of a given epoch."""
+    """The state of a storage node compared with the writer's epoch: unknown, behind, catching up, current or ahead."""
 
     UNKNOWN = "no acknowledgement yet"
     BEHIND = "in an older epoch"
@@ -105,9 +105,10 @@ class QuorumTracker:
         }
 
     def holds_all(self, copies: Collection[str], sets: Sets | None = None) -> bool:
-        """Whether the nodes in `copies` that have all durable records form a write quorum.
+        """Returns whether enough of the nodes named in `copies` have all durable records to form a write quorum.
 
-        A quorum is needed in each set of nodes in `sets`; by default, in each set of the current membership.
+        `sets` lists the sets of nodes that must each have such a quorum. The default is the sets of the current
+        membership.
         """
         counted = self.counted()
         level = [copy for copy in copies if copy in counted and counted[copy].consistent_lsn >= self.durable_lsn]
@@ -135,15 +136,15 @@ class QuorumTracker:
         return sorted(self.counted())
 
     def joining(self) -> list[str]:
-        """Nodes that are new or lost their log, and do not count yet."""
+        """Returns the storage nodes that do not count toward a quorum yet, because they are new or lost their log."""
         return sorted(copy for copy, ack in self.copies.items() if ack.joining)
 
     def established(self) -> bool:
-        """Whether a write quorum has all records that the writer of this epoch took over, so that appends can begin."""
+        """Whether appends can begin: a write quorum has all records that the writer took over from earlier epochs."""
         return self.quorum.writes(self.counted(), self._sets)
 
     def newest(self) -> VolumeNodeAcknowledged | None:
-        """The acknowledgement with the newest epoch."""
+        """Among the storage nodes' acknowledgements, the one with the highest epoch; None if there are none."""
         return max(self.copies.values(), key=lambda ack: ack.epoch, default=None)
 
 
@@ -151,14 +152,14 @@ class QuorumTracker:
 
 
 def lacks(ack: VolumeNodeAcknowledged, membership: Membership) -> bool:
-    """Whether the writer must inform the node that sent `ack` of `membership`, because the node has another one."""
+    """Whether the storage node that sent `ack` has a different membership, and must be sent `membership`."""
     if membership.version == ack.membership_version == 0:
         return False  # the six initial nodes know it already
     return (ack.membership_epoch, ack.membership_version, ack.membership_settled) != membership.key
 
 
 def has(ack: VolumeNodeAcknowledged, membership: Membership) -> bool:
-    """Whether the node that sent `ack` has stored the version of `membership` that this writer published."""
+    """Whether the storage node that sent `ack` has stored `membership`, with the same epoch and version."""
     return (ack.membership_epoch, ack.membership_version) == (membership.epoch, membership.version)
 
 
@@ -176,8 +177,8 @@ def nodes_to_notify(membership: Membership) -> list[str]:
 def following(tracker: QuorumTracker) -> Membership | None:
     """Returns the next step of a membership change, which the writer must publish; None if no step is due.
 
-    There are two such steps. A membership is marked as settled once a write quorum has stored it. A replaced node is
-    removed once the new node has caught up.
+    There are two such steps. When a write quorum has stored a new membership, it is marked as confirmed ("settled").
+    When a new node has caught up, the node that it replaces is removed.
     """
     membership = tracker.membership
     if not membership.settled:
@@ -218,7 +219,7 @@ class MembershipNotifier:
         """Last acknowledgements of nodes that are not members."""
 
     def on_other(self, ack: VolumeNodeAcknowledged) -> None:
-        """Handles an acknowledgement of a node that is not a member, or has just been removed."""
+        """Stores the latest acknowledgement of a node that is not a member of the volume, or was just removed."""
         self._others[ack.copy] = ack
 
     def due(self, tracker: QuorumTracker, now: float) -> list[str]:

@@ -1,9 +1,9 @@
-"""Read replica, usable in any process: `async with VolumeReplica(bus, …, apply=put) as replica: …`.
+"""A read replica of a volume. Any process can run one: `async with VolumeReplica(bus, …, apply=put) as replica: …`.
 
-It reads one node's redo partition and the announcements of the durable LSN, without a consumer group. It passes the
-records to `apply`, one consistency point after the other. Records that it lacks are read from a node's log (`CatchUp`).
-Storage nodes do not know about replicas and never wait for them. The replica reports its read point to the writer once
-a second. `protocol/replica.py` decides which records may be applied.
+It reads the redo records for one storage node and the announcements of the durable LSN from the bus, without a consumer
+group. It passes the records to the callback `apply`, one consistency point after the other. Records that it lacks are
+read from a node's log (class `CatchUp`). Storage nodes do not know about replicas and never wait for them. Once a
+second, the replica tells the writer at which LSN it reads. `protocol/replica.py` decides which records may be applied.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class ReplicaOvertakenError(errors.VolumeError):
 class CatchUp:
     """Reads records that a read replica has missed from the storage nodes' logs.
 
-    The replica starts `run` as a task, and calls `look` after each event.
+    The replica starts the method `run` as a task. After each event, it calls the method `look` to check for gaps.
     """
 
     def __init__(self, replica: VolumeReplica) -> None:
@@ -71,7 +71,7 @@ class CatchUp:
             self._lacking.set()
 
     async def run(self) -> None:
-        """Reads missing records until cancelled."""
+        """Fetches the records that the replica has missed from the storage nodes. Runs until it is cancelled."""
         replica = self._replica
         while True:
             await self._lacking.wait()
@@ -149,7 +149,7 @@ class NodeSelector:
 
     @property
     def is_left(self) -> bool:
-        """Whether the storage node whose bus partition the replica reads was removed from the volume."""
+        """Whether the storage node that the replica reads from is no longer a member of the volume."""
         return self.followed not in self.copies
 
     def prefer(self, answering: Container[str]) -> None:
@@ -161,7 +161,7 @@ class NodeSelector:
         self.copies.append(self.copies.pop(0))
 
     def follow(self) -> TopicPartition:
-        """Makes the preferred storage node the current one. Returns its bus partition, which the replica must read."""
+        """Switches the replica to the preferred storage node. Returns that node's bus partition for reading."""
         self.followed = self.copies[0]
         return TopicPartition(self._redo, self._partitions[self.followed])
 
@@ -256,11 +256,12 @@ class VolumeReplica:
         clock: clocks.Clock | None = None,
         environ: Mapping[str, str] = os.environ,
     ) -> None:
-        """`apply` is called with the records after `start_lsn`: 0 for all records, None for new ones only.
+        """Creates a read replica that passes the volume's records after `start_lsn` to the callback `apply`.
 
-        The caller must have the state at `start_lsn`. `apply` is called for each consistency point in order and may be
-        a coroutine; the next call waits for it. An error that it raises stops the replica. `zone` (default:
-        SIXFOLD_ZONE) selects the nearest nodes.
+        Use `start_lsn=0` for all records, and None for new ones only. The caller must already have applied the records
+        up to `start_lsn`. `apply` is called in order, once for each append to the volume. It may be a coroutine; the
+        next call waits for it. If it raises an error, the replica stops. `zone` (default: SIXFOLD_ZONE) selects the
+        nearest nodes.
         """
         self.volume = volume
         self.name = name or f"replica-{uuid.uuid4().hex[:8]}"
@@ -292,7 +293,10 @@ class VolumeReplica:
 
     @property
     def copy(self) -> str:
-        """The name of the storage node whose partition of the redo topic this replica reads."""
+        """The name of the storage node whose stream of log records this replica reads.
+
+        That stream is the node's partition of the volume's redo topic.
+        """
         return self._nearest.copies[0]
 
     @property
@@ -302,7 +306,10 @@ class VolumeReplica:
 
     @property
     def read_point(self) -> int:
-        """LSN up to which the replica has applied all records. It is durable, and it is the last LSN of an append."""
+        """The LSN up to which the replica has applied all records.
+
+        This LSN is always durable, and always the last LSN of an append, never one in its middle.
+        """
         return self._applied_lsn
 
     @property

@@ -1,4 +1,4 @@
-"""Records of a cloned volume from before the clone, which stay in the source volume's backup."""
+"""Reads the records that a cloned volume inherits from its source volume. They stay in the source's backup."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ class Past(Protocol):
         """Yields the batches that have records from `first_lsn` to `last_lsn`, in order. Raises LogDamagedError."""
 
     def prepare(self, first_lsn: int) -> None:
-        """Loads the records from `first_lsn` on into a cache, so that `between` need not wait. Call it in a thread."""
+        """Loads the records from `first_lsn` on into a cache, so that the method `between` need not wait for them.
+
+        This call blocks, so run it in a thread.
+        """
 
 
 def is_shared(place: index.Place) -> bool:
@@ -74,9 +77,9 @@ class AncestorLog:
         return End(lsn, epoch, lsn, epoch)
 
     async def prepare(self, request: VolumeReadRequested) -> None:
-        """Loads the records that `request` asks for from the source volume's backup, if they are there.
+        """Loads the requested records from the backup of the volume that this one was cloned from, if it has them.
 
-        This runs in a thread, so that the node does not block on the object store when it builds the reply.
+        Loading runs in a thread, so that the node does not block on the object store when it builds the reply.
         """
         if self.past is not None and request.count and request.from_lsn <= self.last_lsn:
             await asyncio.to_thread(self.past.prepare, request.from_lsn)
@@ -84,7 +87,7 @@ class AncestorLog:
     def places(self, first_lsn: int, last_lsn: int) -> Iterator[index.Place]:
         """Yields a reference to each batch from `first_lsn` to `last_lsn` that is in the source volume's backup.
 
-        Pass a reference to `batch` to read it. Raises LogDamagedError.
+        The method `batch` reads the batch for such a reference. Raises LogDamagedError.
         """
         first_lsn, last_lsn = max(first_lsn, self.start.last_lsn + 1), min(last_lsn, self.last_lsn)
         if first_lsn <= last_lsn:
@@ -96,7 +99,7 @@ class AncestorLog:
         return next(self._between(place.frame.position, place.frame.position))
 
     def value(self, event: VolumeRedoBatch) -> bytes:
-        """Encodes a batch from the source volume's backup in Avro, like the batches in this node's own log."""
+        """Encodes a batch from before the volume was cloned. The format is Avro, as in this node's own log."""
         return avro.codec(VolumeRedoBatch).encode(event)
 
     def _between(self, first_lsn: int, last_lsn: int) -> Iterator[VolumeRedoBatch]:

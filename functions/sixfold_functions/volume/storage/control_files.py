@@ -1,6 +1,6 @@
-"""Control files of a storage node: `floor` and `acknowledged`.
+"""Two small files in which a storage node stores facts about its log.
 
-`floor` says where the node's log starts, and `acknowledged` which LSN the node has acknowledged last.
+The file `floor` says where the log starts. The file `acknowledged` has the last LSN that the node acknowledged.
 """
 
 from __future__ import annotations
@@ -78,9 +78,10 @@ class LogStartFile:
         self.segment, self.lsn, self._slot = segment, lsn, 1 - self._slot
 
     def confirm(self) -> None:
-        """Writes the start of the log, which `open` has read, to the file again and syncs it. Raises LogFailedError.
+        """Writes the start of the log to the file again, unchanged, and syncs the file. Raises LogFailedError.
 
-        This is necessary because the previous process may have ended between its write and its sync.
+        This is necessary after opening the file, because the previous process may have ended between writing and
+        syncing it.
         """
         self._slot = 1 - self._slot
         self.rise(self.segment, self.lsn)
@@ -105,7 +106,7 @@ class CommittedRecordsLostError(errors.SixfoldError):
 
 
 def check_durable(node: Acceptor[P], folder: Path, label: str) -> None:
-    """Raises CommittedRecordsLostError if a recovery would remove records that the node knows to be durable."""
+    """Raises CommittedRecordsLostError if a new writer would discard records that the node knows are durable."""
     if (event := node.annulled) is not None:
         raise CommittedRecordsLostError(
             f"{label}: a writer began epoch {text(event.epoch)} at LSN {event.durable_lsn}, but records up to "
@@ -130,8 +131,8 @@ class AcknowledgedFile:
     def check(self, node: Acceptor[P]) -> None:
         """Raises AcknowledgedRecordsLostError if the node's log ends before the last LSN that the node acknowledged.
 
-        Without this check, a damaged last write would look like an incomplete one and be cut off without an error. Also
-        opens the file for `note`. Raises OSError.
+        Without this check, a damaged last write would look like an incomplete one and be cut off without an error. This
+        method also opens the file, so that later acknowledgements can be written to it. Raises OSError.
         """
         self._file = self._disk.open(self._folder / "acknowledged", create=True)
         log_epoch, complete_lsn = self._read(self._file)

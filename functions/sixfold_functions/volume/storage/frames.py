@@ -92,7 +92,7 @@ class Frame(NamedTuple):
 
 
 def encode_entries(entries: Iterable[Entry]) -> bytes:
-    """Joins `entries` to the body of a frame. Each one is written as kind, bus offset, length and data."""
+    """Encodes `entries` as the body of one frame. Each entry is written as kind, bus offset, length and data."""
     return b"".join(_parts(entries))
 
 
@@ -156,7 +156,10 @@ def valid_after(data: bytes, start: int) -> int | None:
 
 
 def seal(position: int) -> Entry:
-    """Creates the entry that marks the end of a full segment file. `position` is the byte at which its frame starts."""
+    """Creates the entry that marks the end of a full segment file.
+
+    `position` is the byte offset in the file of the frame that will contain this entry.
+    """
     return Entry(Kind.SEALED, -1, position.to_bytes(8, "big"))
 
 

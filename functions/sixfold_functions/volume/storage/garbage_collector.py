@@ -60,9 +60,9 @@ class GarbageCollector:
         """Checkpoints of the segments that are checked next."""
 
     def open(self) -> None:
-        """Deletes segments that a crash has left behind, and all that are no longer needed. Raises LogFailedError.
+        """Deletes the segments that a crash has left behind, and those that are no longer needed.
 
-        Call it after the log was read.
+        Call this method after the node has read its log. Raises LogFailedError.
         """
         if self._log.strays():
             self._floor.confirm()
@@ -116,9 +116,10 @@ class GarbageCollector:
         return end
 
     def _begin_with(self, segment: int, compacted_lsn: int, checkpoint: replay.Checkpoint) -> None:
-        """Deletes all segments before `segment`.
+        """Deletes all segments before `segment`, so that the log begins with that segment.
 
-        `checkpoint` is the one at the start of `segment`. `compacted_lsn` is the last LSN that counts as deleted.
+        `checkpoint` is the checkpoint at the start of that segment. `compacted_lsn` is the last LSN that counts as
+        deleted.
         """
         self._floor.rise(segment, compacted_lsn)
         self._log.begin_with(segment)
@@ -149,7 +150,7 @@ class GarbageCollector:
         return None if checkpoint is None else retention.highest_lsn(checkpoint.node.prefix)
 
     def _end(self, lsn: int) -> int:
-        """Last LSN of the last durable batch that ends at or before `lsn`. Raises LogDamagedError."""
+        """Rounds `lsn` down to the last LSN of a durable batch. Raises LogDamagedError."""
         row = self._rows.at(lsn + 1)
         return min(lsn, self._rows.last_lsn if row is None else row.first_lsn - 1)
 

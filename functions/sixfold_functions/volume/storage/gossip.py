@@ -1,7 +1,7 @@
 """Gossip of a storage node: fetches the records that it lacks from other nodes.
 
-`protocol/repair.py` decides what to request. Replies are sent to the node's own partition of requests, because they are
-long and the topic for replies is read by all clients.
+`protocol/repair.py` decides what to request. The other nodes send their replies to this node's own partition of the
+request topic. These replies are too long for the usual reply topic, which all clients read.
 """
 
 from __future__ import annotations
@@ -48,8 +48,8 @@ class Gossip:
     ) -> None:
         """Creates the object that fetches missing records for the storage node `copy` from other nodes.
 
-        They reply to `partition`, which is this node's partition of the request topic. After records were fetched,
-        `acknowledge` is called with the acknowledgement to send.
+        The other nodes send their replies to `partition`, this node's own partition of the request topic. After records
+        were fetched, the callback `acknowledge` gets the acknowledgement that this node must send.
         """
         self._copy = copy
         self._clock = clock
@@ -124,10 +124,10 @@ class Gossip:
         return part.answer.status
 
     async def _ask_several(self, ask: repair.Ask) -> tuple[repair.Ask, VolumeNodeAcknowledged | None]:
-        """Fetches the large range of records in `ask` from several other nodes in parallel.
+        """Fetches a large range of records from several other nodes in parallel. The request `ask` gives the range.
 
-        Returns a pair: `ask`, with `peer` set to the node that replied last, and that node's status. The status is None
-        if no node replied.
+        Returns a copy of the request whose field `peer` names the node that replied last, and the status of that node.
+        The status is None if no node replied.
         """
         last_lsn, status = ask.first_lsn + ask.records - 1, None
         ahead = node_client.ReadAhead(
@@ -177,7 +177,7 @@ class Gossip:
     def _take(self, part: node_client.Part) -> None:
         """Stores the batches from another node's reply in this node's log, and acknowledges them.
 
-        They are checked against the node's current state, which may have changed since the request.
+        The batches are checked against this node's current state, which may have changed since it sent the request.
         """
         ack = self._copy.apply_from_peer(repair.taken(part.answer, part.batches, self._own()))
         if ack is not None:

@@ -53,9 +53,9 @@ class Row(NamedTuple):
 
 
 class Index:
-    """The file `index` of a storage node, which maps LSNs to positions in the log files.
+    """The index file of a storage node, which maps LSNs to positions in the log files.
 
-    It has one fixed-size row for each durable batch. Call `open` first, then `trim`.
+    It has one fixed-size row for each durable batch. Before use, call the methods `open` and `trim`, in this order.
     """
 
     def __init__(self, disk: Disk, folder: Path, *, label: str) -> None:
@@ -115,9 +115,9 @@ class Index:
             self.base, self.base_lsn, self._skip = head.place.frame.position, head.last_lsn, ROW_BYTES
 
     def trim(self, rows: int, last_lsn: int) -> bool:
-        """Cuts the index back to its first `rows` rows, which must end at `last_lsn`.
+        """Truncates the index after `rows` rows. The last remaining row must end at `last_lsn`.
 
-        Returns False if the file does not have these rows. In that case call `restart`.
+        Returns False if the file does not have these rows. The caller must then empty the index (method `restart`).
         """
         file, self._tail, self._written, self._read = self._opened(), [], rows, (0, 0)
         try:
@@ -133,9 +133,9 @@ class Index:
         return True
 
     def restart(self, rows: int, last_lsn: int) -> None:
-        """Empties the index.
+        """Empties the index of the node's log. Raises LogFailedError.
 
-        The next row gets the number `rows` and starts after `last_lsn`. Raises LogFailedError.
+        The next row that is added gets the row number `rows`, and describes the records that follow the LSN `last_lsn`.
         """
         self._tail, self._written, self.base, self.base_lsn, self._read = [], rows, rows, last_lsn, (0, 0)
         self._skip = ROW_BYTES if rows or last_lsn else 0
@@ -253,7 +253,7 @@ class Index:
         return self._decoded(disk.readable(self._opened(), self._position(number), ROW_BYTES))
 
     def _rows(self, number: int, count: int) -> Iterator[Row]:
-        """Yields up to `count` index rows from `number` on. They are read at once, but decoded only when needed."""
+        """Yields up to `count` index rows, starting at row `number`. Reads them together, and decodes them lazily."""
         count = min(count, self._written - number)
         data = disk.readable(self._opened(), self._position(number), count * ROW_BYTES)
         for start in range(0, count * ROW_BYTES, ROW_BYTES):

@@ -113,7 +113,7 @@ def with_beginning(found: VolumeReadReplied, beginning: VolumeLogTruncated | Non
 
 
 def refused(found: VolumeReadReplied, error: str) -> VolumeReadReplied:
-    """Returns the reply `found` with `error` instead of its records."""
+    """Returns a copy of the reply `found` that contains the message `error` and no records."""
     return msgspec.structs.replace(found, payloads=[], batches=[], error=error)
 
 
@@ -126,9 +126,9 @@ class NodeLockedError(errors.SixfoldError):
 
 
 class StorageNode:
-    """One storage node of a volume: it stores the writer's batches in `folder` and answers read requests.
+    """One storage node of a volume: it stores the writer's batches in a folder and answers read requests.
 
-    It does not use the bus itself. Its methods raise LogError; after that the process must stop.
+    It does not use the bus itself. If one of its methods raises LogError, the process must stop.
     """
 
     def __init__(
@@ -241,9 +241,9 @@ class StorageNode:
         return event
 
     def join(self) -> None:
-        """Records that this node is new or lost its log.
+        """Records that this node is new or has lost its log.
 
-        It counts for the quorum only after it has fetched all records.
+        The node counts for the quorum only after it has fetched all records.
         """
         self.node.join()
         self._note(frames.Kind.JOINING)
@@ -298,11 +298,11 @@ class StorageNode:
         return self._keep(entries) if entries else None
 
     def begin_afresh(self, events: Sequence[Redo], end: End, *, clock_ms: int) -> VolumeNodeAcknowledged | None:
-        """Replaces the log by a new one that begins at `end`, where another node's log begins.
+        """Replaces this node's log by an empty one that starts after the position `end`, as another node's log does.
 
-        First, `events` move this node into the other node's epoch. Then a new segment with the state at `end` becomes
-        the first one. Until it is synced, the old log stays valid. `clock_ms` is the highest timestamp that the other
-        node has stored. Returns the acknowledgement to send, or None if the old log already reaches `end`.
+        First, this node applies `events` to enter the other node's epoch. Then it starts a new first segment, with the
+        state at `end`. The old log stays valid until that segment is synced. `clock_ms` is the highest timestamp that
+        the other node has stored. Returns the acknowledgement to send, or None if the old log already reaches `end`.
         """
         self.apply_from_peer(events)
         self._index_released()
@@ -361,7 +361,10 @@ class StorageNode:
         )
 
     def _with_floor(self, found: VolumeReadReplied) -> VolumeReadReplied:
-        """Adds the position at which this node's log begins to the reply `found`, unless the log is damaged there."""
+        """Returns the read reply `found` with added fields that say where this node's log begins.
+
+        If the log is damaged at its beginning, returns the reply unchanged.
+        """
         try:
             end = max(self.collector.end(), self.shared.start)
         except disk.LogDamagedError:
@@ -375,7 +378,10 @@ class StorageNode:
         )
 
     def _needs(self) -> retention.Needs:
-        """Returns the LSNs that limit the deletion of old records: those of recovery, readers, backups and the user."""
+        """Returns the LSNs that decide which old records this node may delete.
+
+        There is one each for recovery, for readers, for backups, and for the user's requests to trim the log.
+        """
         node = self.node
         return retention.Needs(
             commit_lsn=node.commit_lsn,

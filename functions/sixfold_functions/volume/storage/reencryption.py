@@ -57,12 +57,15 @@ def segments(disk: Disk, folder: Path) -> list[Held]:
 
 
 def envelopes(held: Iterable[Held]) -> list[Envelope]:
-    """Returns one key header (`Envelope`) for each distinct data key that the segment files `held` use."""
+    """Returns one key header for each distinct data key that encrypts a segment file in `held`."""
     return list({each.envelope.data_key: each.envelope for each in held if each.envelope is not None}.values())
 
 
 def stale(held: Sequence[Held], data_key: bytes) -> list[Held]:
-    """Returns the segment files in `held` that do not use `data_key`. The key is given in its encrypted form."""
+    """Returns those of the segment files `held` that are not encrypted with `data_key`.
+
+    `data_key` is given in its encrypted form.
+    """
     return [each for each in held if each.envelope is None or each.envelope.data_key != data_key]
 
 
@@ -210,7 +213,10 @@ class Rewriter:
 
 
 def _in_plain(frame: frames.Frame) -> bytes:
-    """Encodes a decrypted `frame` without the old key header. Padding gives it the size that it had when encrypted."""
+    """Encodes a decrypted `frame` as bytes, without the header that held its old data key.
+
+    Adds padding, so that the frame keeps the size that it had when it was encrypted.
+    """
     entries = [_without_envelope(entry) if entry.kind is frames.Kind.SEGMENT else entry for entry in frame.entries]
     room = frame.size - frames.HEAD_BYTES - len(frames.encode_entries(entries))
     if room:

@@ -23,9 +23,10 @@ class Checkpoint(msgspec.Struct, frozen=True):
 
 
 class Replay:
-    """Rebuilds the state of a starting storage node from its log: the protocol state `node` and the index `rows`.
+    """Reads a storage node's log at the node's start, and rebuilds its protocol state and its index.
 
-    Calls the callback `released` after each frame (one write to the log).
+    The constructor takes the state as `node` and the index as `rows`. Its callback `released` is called after each
+    frame (one write to the log).
     """
 
     def __init__(
@@ -52,9 +53,9 @@ class Replay:
         """Next offset to read from the node's partition."""
 
     def run(self, *, whole: bool) -> bool:
-        """Reads the log from the newest checkpoint on or, with `whole`, completely. Raises LogError.
+        """Reads the node's log from the newest checkpoint on, or from the start if `whole` is true. Raises LogError.
 
-        Returns False if the newest checkpoint is not usable. Then call it again with `whole`.
+        Returns False if the newest checkpoint is not usable. In that case, call this method again with `whole=True`.
         """
         begun = False
         for location, frame in self._log.replay(whole=whole):

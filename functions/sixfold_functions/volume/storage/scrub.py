@@ -48,7 +48,7 @@ class Position(msgspec.Struct, frozen=True):
 
 
 def kept_position(mender: SegmentRepair) -> Position:
-    """Reads from the file `scrub` how far the log was checked; the start of the log if the file is unusable."""
+    """Reads from the file `scrub` how far the log was checked. Returns the log's start if the file is unusable."""
     try:
         file = mender.disk.open(mender.folder / FILE)
         try:
@@ -63,7 +63,7 @@ def kept_position(mender: SegmentRepair) -> Position:
 
 
 def keep_position(mender: SegmentRepair, position: Position) -> None:
-    """Writes to the file `scrub` how far the log was checked. No fsync: a loss only repeats the check."""
+    """Saves how far the log was checked in the file `scrub`, without fsync: if the file is lost, the check repeats."""
     with contextlib.suppress(OSError):
         file = mender.disk.open(mender.folder / FILE, create=True)
         try:
@@ -91,9 +91,9 @@ class Scrub:
         return self._log.size_from(Location(first, 0))
 
     def steps(self) -> Iterator[int]:
-        """Checks the log segment by segment. Each step yields the number of bytes read.
+        """Checks a storage node's log for damage, segment by segment. Each step yields the number of bytes read.
 
-        The position moves after each segment. Segments that are deleted in the meantime are skipped.
+        The progress of the check is updated after each segment. Segments that are deleted meanwhile are skipped.
         """
         last = self._log.newest
         for segment in range(self.position.segment, last + 1):
@@ -102,7 +102,7 @@ class Scrub:
             self.position = msgspec.structs.replace(self.position, segment=segment + 1)
 
     def segment(self, segment: int) -> Iterator[int]:
-        """Checks the frames of one segment. Each step yields the number of bytes read."""
+        """Checks one segment file for damage, step by step. Yields the number of bytes read in each step."""
         if segment < self._log.first:
             return
         file, position, read = self._log.file(segment), 0, 0
@@ -152,7 +152,7 @@ class Scrub:
         return (self._first_sequence(segment + 1) if segment < self._log.newest else expected + 1), size
 
     def rows(self, segment: int, *, last: bool) -> Iterator[int]:
-        """Checks that the index rows up to `segment` point to the right batches; with `last`, all rows."""
+        """Checks that the index rows up to `segment` point to the right batches. If `last` is true, checks all rows."""
         rows, frame, read = self._mender.rows, None, 0
         number = max(self.position.row, rows.base)
         at: Location | None = None
@@ -195,9 +195,9 @@ class Scrub:
 
 
 def repaired_rows(mender: SegmentRepair, wrong: list[int]) -> Iterator[int]:
-    """Rebuilds the damaged index rows whose numbers are in `wrong`. Yields the bytes read in each step.
+    """Rebuilds the damaged index rows whose numbers are in the list `wrong`, and removes them from that list.
 
-    Each repaired row is removed from `wrong`. Raises LogDamagedError if a batch no longer exists.
+    Each step yields the number of bytes read. Raises LogDamagedError if a row's batch no longer exists.
     """
     rows = mender.rows
     while wrong:
@@ -477,7 +477,7 @@ class Scrubber:
         self._note(scrub)
 
     async def _mend(self) -> str:
-        """Repairs known damage. Returns why some of it is left, or an empty string."""
+        """Repairs the damage found in the node's log. Returns an error message if damage remains, otherwise ""."""
         problem = ""
         first = self._mender.log.first  # deleted segments need no repair
         self._waiting = {place: damage for place, damage in self._waiting.items() if place[0] >= first}

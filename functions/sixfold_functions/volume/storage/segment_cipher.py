@@ -1,10 +1,11 @@
-"""Encryption of a node's segments: frame by frame as they are written, in chunks when re-encrypted.
+"""Encrypts a storage node's segment files: frame by frame as they are written, in chunks when re-encrypted.
 
     magic "S6CHUNKS" | frame 0: unencrypted, about the file, with its envelope | frame n: chunk n, encrypted
 
-This is the format of a re-encrypted segment. Each chunk is bound to its file, its position and the total size. Its
-frame has an unencrypted CRC, so that damage is found without a key. The file is read like the original one. Positions
-do not change, so the index and the checkpoints stay valid.
+This is the format of a re-encrypted segment; the envelope is the file's encrypted key. A chunk can be decrypted only in
+its own file, at its own position and with the same total size. Its frame has an unencrypted CRC, so that damage is
+found without a key. Readers see the same bytes at the same positions as in the original file, so the index and the
+checkpoints stay valid.
 """
 
 from __future__ import annotations
@@ -32,7 +33,10 @@ _FRAME_BYTES = frames.HEAD_BYTES + frames.ENTRY_HEAD_BYTES + file_cipher.OVERHEA
 
 
 class About(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The unencrypted header of a segment file: its format, its node, its number and its encrypted key."""
+    """The unencrypted header of a segment file.
+
+    It has the file's format, the name of the storage node, the segment's number, and the file's key in encrypted form.
+    """
 
     format: int
     label: str
@@ -48,12 +52,15 @@ class About(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def name_of(label: str, segment: int) -> str:
-    """Returns the name of a segment for encryption. The name is authenticated, so files cannot be swapped unnoticed."""
+    """Returns the name under which the log segment with the number `segment` is encrypted.
+
+    The encryption authenticates this name, so segment files cannot be swapped unnoticed.
+    """
     return f"segment {segment} of {label}"
 
 
 def about_of(frame: frames.Frame | None) -> About | None:
-    """Decodes the header of a segment file from its first frame. Returns None if `frame` contains no such header."""
+    """Decodes the header of a segment file from `frame`, the file's first frame. Returns None if it has no header."""
     if frame is None or not frame.entries or frame.entries[0].kind is not frames.Kind.SEGMENT:
         return None
     try:
@@ -142,7 +149,7 @@ class ChunkedFile:
         return b"".join(parts)
 
     def chunk(self, number: int) -> bytes | None:
-        """Reads and decrypts the chunk `number`. Returns None if it is damaged or was changed."""
+        """Reads and decrypts one chunk of the file. Returns None if the chunk is damaged or was tampered with."""
         size = self._length(number)
         frame = frames.decode(disk.readable(self._file, self._place(number), _FRAME_BYTES + size))
         if frame is None or frame.sequence != number + 1 or frame.entries[0].kind is not frames.Kind.ENCRYPTED:
@@ -236,12 +243,12 @@ OVERHEAD_BYTES = frames.ENTRY_HEAD_BYTES + file_cipher.OVERHEAD_BYTES
 
 
 class SegmentCipher:
-    """Encrypts and decrypts the segments of the node `label`.
+    """Encrypts and decrypts the log segments of one storage node.
 
     The first entry of a segment is unencrypted and says whether the segment is encrypted. If so, the entries of each
-    frame are stored as one ENCRYPTED entry, bound to node, segment, position and sequence. Magic, length, CRC and
-    sequence stay unencrypted, so that torn frames and damage are found without a key. A re-encrypted segment is chunked
-    (see `ChunkedFile`) and is read like an unencrypted one.
+    frame are stored as one ENCRYPTED entry, which is valid only for its node, segment, position and sequence number. A
+    frame's magic bytes, length, CRC and sequence number stay unencrypted, so that torn frames and damage are found
+    without a key. A re-encrypted segment is stored in chunks; the class `ChunkedFile` reads it like an unencrypted one.
     """
 
     def __init__(self, keyring: Keyring, label: str) -> None:
@@ -250,7 +257,10 @@ class SegmentCipher:
         self._ciphers: collections.OrderedDict[int, file_cipher.FileCipher | None] = collections.OrderedDict()
 
     def name(self, segment: int) -> str:
-        """Returns the name of a segment for encryption. It is authenticated, so files cannot be swapped unnoticed."""
+        """Returns the name that identifies a segment file in its encryption.
+
+        Decryption checks this name, so nobody can swap two files unnoticed.
+        """
         return name_of(self._label, segment)
 
     def wrapped(self, segment: int, file: File) -> File:
@@ -278,7 +288,10 @@ class SegmentCipher:
     def sealed(
         self, segment: int, file: File, sequence: int, entries: Sequence[frames.Entry]
     ) -> Sequence[frames.Entry]:
-        """Encrypts the entries of the next frame of `file`, unless the segment is unencrypted."""
+        """Encrypts the `entries` of the next write to the segment file `file`.
+
+        Returns them unchanged if the segment is not encrypted.
+        """
         cipher = self._cipher(segment, file)
         if cipher is None or entries[0].kind is frames.Kind.SEALED:
             return entries  # a seal contains only its position and is checked at a start without the segment's key
@@ -288,7 +301,7 @@ class SegmentCipher:
         return [*clear, frames.Entry(frames.Kind.ENCRYPTED, -1, data)]
 
     def opened(self, segment: int, file: File, position: int, frame: frames.Frame) -> frames.Frame | None:
-        """Decrypts a frame of `file`. Returns None if it was changed or written for another place.
+        """Decrypts a frame of `file`. Returns None if the frame was modified, or copied here from another position.
 
         Raises KeyMissingError, KeyWrongError or LogForeignError.
         """

@@ -57,15 +57,13 @@ class Segments:
         return self._bytes - self._sizes.get(newest, 0)
 
     def bytes_between(self, first: int, newest: int) -> int:
-        """Total size of the segments from `first` on, except the newest."""
+        """Returns the total size of the segments with numbers from `first` up to, but not including, `newest`."""
         return sum(self._sizes.get(segment, 0) for segment in range(first, newest))
 
     def remove_before(self, first: int) -> Iterator[int]:
-        """Deletes the segments before `first`.
+        """Deletes the segment files whose numbers are lower than `first`. Raises OSError.
 
-        Yields each number first, so that the caller can close the file.
-
-        Raises OSError.
+        Yields each segment's number before deleting it, so that the caller can close the file.
         """
         for segment in self.numbers():
             if segment < first:
@@ -126,9 +124,9 @@ class SegmentLog:
     # -- start -----------------------------------------------------------------------------------------------------
 
     def replay(self, *, whole: bool = False) -> Iterator[tuple[Location, frames.Frame]]:
-        """Yields the log's frames with their locations, from the newest checkpoint on; with `whole`, from the start.
+        """Yields the log's frames with their locations, from the newest checkpoint on, or all if `whole` is true.
 
-        After that, frames can be appended. If the newest checkpoint is not usable, call it again with `whole`.
+        Frames can be appended only after this replay. If the newest checkpoint is not usable, replay with `whole=True`.
         """
         self._disk.make_folder(self._folder)
         numbers = [number for number in self._names.numbers() if number >= self.first]
@@ -321,7 +319,7 @@ class SegmentLog:
         return any(number < self.first for number in self._names.numbers())
 
     def begin_with(self, first: int) -> None:
-        """Deletes the segments before `first`, which are no longer needed. Raises LogFailedError."""
+        """Deletes the segments with numbers below `first`. Raises LogFailedError if the disk operation fails."""
         try:
             for segment in self._names.remove_before(first):
                 self.replaced(segment)
@@ -367,7 +365,7 @@ class SegmentLog:
         return self._names.full_bytes(self._last) + self._files.get(self._last).size()
 
     def size_from(self, place: Location) -> int:
-        """Number of bytes in the log from the frame at `place` on."""
+        """Returns the number of bytes from the position `place` to the end of the log."""
         return self._names.bytes_between(place.segment, self._last) + self.file(self._last).size() - place.position
 
     @property

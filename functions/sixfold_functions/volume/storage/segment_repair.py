@@ -99,7 +99,7 @@ class SegmentRepair:
         self._label = label
 
     def batch_at(self, place: index.Place) -> VolumeRedoBatch | None:
-        """The batch at `place`; None if it is damaged or there is none."""
+        """Returns the batch at the position `place` in the node's log; None if the batch is damaged or missing."""
         frame = self.log.frame_at(place.frame)
         return None if frame is None else self.batch(frame, place.entry)
 
@@ -137,7 +137,10 @@ class SegmentRepair:
         ]
 
     def agrees(self, wanted: MissingBatch, answer: VolumeReadReplied, batch: VolumeRedoBatch) -> bool:
-        """Whether `batch`, from another node's reply, is the batch `wanted` that was stored here."""
+        """Returns whether `batch`, which another node sent in `answer`, is the same batch that this node has lost.
+
+        `wanted` describes the lost batch.
+        """
         last_lsn = batch.first_lsn + len(batch.payloads) - 1
         if (batch.first_lsn, last_lsn) != (wanted.first_lsn, wanted.last_lsn):
             return False
@@ -155,9 +158,9 @@ class SegmentRepair:
     # -- replacement ----------------------------------------------------------------------------------------------
 
     def replacement(self, damage: CorruptRange, batches: Mapping[index.Place, bytes]) -> bytes:
-        """Encodes the frames that replace the damaged bytes. Raises NotMendedError if they do not fit.
+        """Encodes the frames that replace the damaged bytes. Raises NotMendedError if they do not fit into that range.
 
-        `batches` has the encoded batches from other nodes, by their places in this node's log.
+        `batches` maps positions in this node's log to the encoded batches that other nodes have sent for them.
         """
         smaller = {place: self._smallest(value) for place, value in batches.items()}
         for values in (batches, smaller):
@@ -166,9 +169,10 @@ class SegmentRepair:
         raise NotMendedError(f"{self._label}: the batches of other copies do not fit into segment {damage.segment}")
 
     def _smallest(self, value: bytes) -> bytes:
-        """Encodes the batch `value` again with smaller numbers, so that it needs as few bytes as possible.
+        """Encodes the batch in `value` again, in as few bytes as possible.
 
-        Its epoch is set to the epoch in which it was first written, and its durable LSN to 0.
+        To save bytes, two fields get smaller numbers: the epoch becomes the one in which the batch was first written,
+        and the durable LSN becomes 0.
         """
         event = self._decode(frames.Entry(frames.Kind.BATCH, -1, value))
         assert isinstance(event, VolumeRedoBatch)

@@ -80,7 +80,7 @@ class KeyService:
             self._copy.rotate(keyring.current, reencrypt=False)
 
     async def answer(self, request: VolumeKeysRequested) -> VolumeKeysReplied:
-        """Rotates the node's data key if requested. Returns the keys of all segments."""
+        """Replies with the data keys of the node's log segments. First rotates the key, if `request` asks for it."""
         error = ""
         if request.rotate:
             try:
@@ -118,7 +118,7 @@ class KeyService:
         )
 
     async def run(self) -> None:
-        """Re-encrypts segments until cancelled. Raises LogFailedError: the node must stop."""
+        """Re-encrypts segments until cancelled. If this raises LogFailedError, the storage node must stop."""
         while True:
             await self._due.wait()
             self._due.clear()
@@ -205,7 +205,7 @@ class StorageService:
     ) -> None:
         """Creates the service for the storage node `copy`.
 
-        `registered` says whether the membership topic already has this node's first acknowledgement to a writer.
+        `registered` is True if the membership topic already records that this node has had a log.
         """
         name, volume = copy.node.copy, copy.node.volume
         self._registered = registered
@@ -307,17 +307,18 @@ class StorageService:
         return max(position, kept.start)
 
     def _has_heard_writer(self) -> bool:
-        """Whether this node has stored the epoch of any writer.
+        """Whether this storage node has stored an epoch that it received from a writer.
 
-        The first epoch of a restored volume does not count, because the restore created it.
+        A restored volume starts with an epoch that was set by the restore, not by a writer. That epoch does not count.
         """
         node = self._copy.node
         return node.epoch > (node.origin.epoch if node.origin is not None else 0)
 
     async def _register(self) -> None:
-        """Records on the membership topic that this node has had a log, by publishing an acknowledgement there.
+        """Publishes an acknowledgement on the membership topic, as lasting proof that this node has had a log.
 
-        Does so only once, and only after the node has heard from a writer. Call it before each acknowledgement is sent.
+        This happens only once, and only after the node has heard from a writer. Call this method before sending any
+        acknowledgement.
         """
         if not self._registered and self._has_heard_writer():
             await self._publish(self._record(self._copy.node.acknowledgement(), self._topics.membership))
@@ -347,7 +348,10 @@ class StorageService:
         self._ack_due.set()
 
     async def _send_acks(self, redo: Channel) -> None:
-        """Sends acknowledgements. Each one contains the complete state, so only the newest is sent."""
+        """Sends this node's acknowledgements to the volume's writer, until cancelled.
+
+        Each acknowledgement contains the node's complete state, so only the newest one is sent.
+        """
         while True:
             await self._ack_due.wait()
             self._ack_due.clear()
@@ -397,7 +401,7 @@ class StorageService:
                     self._keys_asked.put_nowait(request)
 
     async def _answer_keys(self) -> None:
-        """Handles requests for keys in a separate task, because KMS may be slow."""
+        """Answers requests about the node's data keys. Runs as a separate task, because KMS may be slow."""
         while True:
             answer = await self._keys.answer(await self._keys_asked.get())
             await self._publish(self._record(answer, self._topics.node_replies))

@@ -33,10 +33,11 @@ HOLD_S = 1.0
 
 
 def begin(copy: StorageNode, answer: VolumeReadReplied) -> VolumeNodeAcknowledged | None:
-    """Makes the node `copy` skip records that another node has deleted. `answer` is that node's reply.
+    """Makes a storage node that is behind skip the records that a peer has already deleted.
 
-    `copy` continues at the other node's oldest record. If it already has the record before that one, it keeps its own
-    log. Returns the acknowledgement to send, or None if nothing changed.
+    `copy` is the node, and `answer` is the peer's reply to a read request. The node continues at the peer's oldest
+    record. It keeps its own log if it already has the record just before the peer's oldest. Returns the acknowledgement
+    to send, or None if nothing changed.
     """
     events, end = repair.leading(answer, repair.own(copy.node, copy.position)), repair.end_of(answer)
     if events is None or end is None:
@@ -75,9 +76,9 @@ class StateSync:
         self._needs = asyncio.Event()
 
     async def run(self) -> None:
-        """Checks regularly whether the records that this node lacks are deleted everywhere, and skips them if so.
+        """Regularly checks whether this node lacks records that all other nodes have deleted, and skips such records.
 
-        Runs until cancelled. An error of the node's log is raised and stops the node.
+        Runs until cancelled. An error in the node's log is raised, and stops the node.
         """
         holding = asyncio.create_task(self._hold(), name="volume-state-sync-read-point")
         try:

@@ -78,7 +78,7 @@ class Announcer:
     def advanced(self) -> None:
         """Notes that the volume's durable LSN has increased, and announces the new LSN soon.
 
-        No announcement is needed if a batch of records carries the new LSN first.
+        Batches of records also contain the durable LSN. If such a batch is sent first, no announcement is needed.
         """
         if self._idle:
             self._due.set()
@@ -86,7 +86,10 @@ class Announcer:
             self._soon = asyncio.get_running_loop().call_later(SOON_S, self._look)
 
     def check(self) -> None:
-        """Wakes the idle task that publishes the durable LSN, if the writer's state has changed. Call it regularly."""
+        """Wakes the task that publishes the durable LSN, if that task is idle and the writer's state has changed.
+
+        Call this method regularly.
+        """
         if self._idle and self._state() != self._announced:
             self._due.set()
 

@@ -32,9 +32,9 @@ class Deadlines:
         self._due_s = math.inf
 
     def add(self, waiter: asyncio.Future[Any], timeout_s: float) -> None:
-        """Makes `waiter` raise TimeoutError after `timeout_s`.
+        """Makes the future `waiter` fail with TimeoutError if it has no result after `timeout_s`.
 
-        Only one caller may await it. Code that sets a result later must check `done()` first.
+        Only one caller may await the future. Code that sets its result must first check `waiter.done()`.
         """
         waiting = self._waiting.get(timeout_s)
         if waiting is None:
@@ -75,7 +75,7 @@ Waiter = asyncio.Future[AppendResult] | None
 
 
 class ChangeSignal(asyncio.Event):
-    """An asyncio event for repeated notifications: each call of `next` waits for a new `set`."""
+    """An asyncio event for repeated notifications: the method `next` always waits for a new call of `set()`."""
 
     async def next(self) -> None:
         """Waits for the next call of `set`. Earlier calls do not count."""
@@ -120,7 +120,7 @@ class AppendQueue(abc.ABC):
 
     @abc.abstractmethod
     async def start(self) -> None:
-        """Starts to take over the volume from earlier writers. `established` waits until that is done."""
+        """Starts to take over the volume from earlier writers. Call the method `established` to wait for the end."""
 
     @abc.abstractmethod
     async def close(self) -> None:

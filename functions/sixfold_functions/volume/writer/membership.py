@@ -26,7 +26,10 @@ class MembershipManager:
     """The part of the writer that replaces storage nodes and tells all nodes who the volume's members are."""
 
     def __init__(self, writer: WriterState, advance: Callable[[], None]) -> None:
-        """`advance` is called if a change of the membership increases the durable LSN."""
+        """Creates the manager of a writer's membership (its set of storage nodes).
+
+        The callback `advance` is called if a change of the membership increases the durable LSN.
+        """
         self._writer = writer
         self._advance = advance
         self._notifier = tracker.MembershipNotifier()
@@ -68,7 +71,8 @@ class MembershipManager:
     async def learn(self) -> bool:
         """Fetches the membership (the list of the volume's nodes) from a node that has reported a newer version of it.
 
-        Returns True if it got a newer one. The caller must then start this writer's epoch on those nodes, too.
+        Returns True if a newer list was fetched. In that case, the caller must also start this writer's epoch on the
+        nodes in the new list.
         """
         writer = self._writer
         for copy in writer.recovery.newer():
@@ -94,7 +98,7 @@ class MembershipManager:
         return False
 
     def adopt(self) -> None:
-        """After a takeover, sends the list of the volume's nodes to all nodes again, with this writer's epoch."""
+        """Sends the list of storage nodes to all nodes again, with the epoch of this writer after its takeover."""
         self._use(self._now.of_epoch(self._writer.recovery.epoch))
         if self._now.version:
             self._tell(tracker.nodes_to_notify(self._now))
@@ -102,7 +106,7 @@ class MembershipManager:
     # -- changes---------------------------------------------------------------------------------------------------
 
     def on_other(self, ack: VolumeNodeAcknowledged) -> None:
-        """Remembers an acknowledgement from a node that is not a member, so that a removed node can be informed."""
+        """Stores the acknowledgement of a non-member node, so that the node can be told if it was removed."""
         self._notifier.on_other(ack)
 
     def check(self, now: float) -> None:
@@ -114,7 +118,10 @@ class MembershipManager:
             self._writer.outlet.send(event_of(self._now, self._writer.volume), *copies)
 
     async def run(self) -> None:
-        """Carries out membership changes until cancelled. Call it once the writer has taken over."""
+        """Adds and removes the volume's storage nodes on request, until this task is cancelled.
+
+        Call it after this writer has become the volume's active writer.
+        """
         while True:
             await self._serve()
             await self._advance_change()
@@ -128,8 +135,8 @@ class MembershipManager:
     async def _advance_change(self) -> None:
         """Publishes the automatic steps of a storage node's replacement when they are due.
 
-        Once a write quorum has stored a new membership, it is marked as settled: the previous one no longer counts.
-        Once the new node has caught up, the old node is removed.
+        Once a write quorum has stored the new list of member nodes, that list is marked as settled, and the previous
+        list no longer counts. Once the new node has caught up, the old node is removed.
         """
         while (following := tracker.following(self._writer.tracker)) is not None:
             if following.settled:
@@ -139,7 +146,10 @@ class MembershipManager:
                 await self._propose(following)
 
     async def _undo_stalled(self) -> None:
-        """Undoes a replacement if the new node never starts, so that other nodes can be replaced."""
+        """Undoes the replacement of a storage node if the new node does not start in time.
+
+        Other nodes can then be replaced again.
+        """
         writer, change = self._writer, self._now.change
         if change is None or not self._now.settled or change[1] in writer.tracker.copies:
             self._awaited = "", 0.0

@@ -54,7 +54,8 @@ class _Lane:
 class PartitionSender:
     """Publishes the writer's encoded events to the bus partitions of the storage nodes, one partition per node.
 
-    `has_room` says whether more may be sent now. `on_room` is called when that becomes true again.
+    The attribute `has_room` says whether more may be sent now. The callback `on_room` is called when sending may be
+    possible again.
     """
 
     def __init__(self, channel: Channel, topic: str, key: bytes, *, clock: clocks.Clock) -> None:
@@ -89,14 +90,17 @@ class PartitionSender:
         return sum(lane.dropped for lane in self._lanes.values())
 
     def has_room(self) -> bool:
-        """Whether more events may be sent now: the send queues of a write quorum of nodes are not full."""
+        """Whether more events may be sent now: true if enough nodes for a write quorum have room in their queues."""
         if self._joint:
             return len(self._calls) < CALLS_MAX
         free = [copy for copy in self._members if len(self._lanes[copy].queue) < CALLS_MAX]
         return FOUR_OF_SIX.writes(free, self._sets)
 
     def send(self, parcel: EncodedBatch, copies: Iterable[str]) -> None:
-        """Sends the event `parcel` to the nodes `copies` without waiting. Events may arrive out of order."""
+        """Sends the encoded event `parcel` to the storage nodes named in `copies`, without waiting.
+
+        Events may arrive out of order.
+        """
         names = tuple(copies)
         if self._joint and names == self._members:
             task = asyncio.create_task(self._store([parcel], names), name="volume-redo")
@@ -107,9 +111,10 @@ class PartitionSender:
             self._enqueue(copy, parcel)
 
     async def _store(self, parcels: Sequence[EncodedBatch], copies: Iterable[str]) -> None:
-        """Publishes the events `parcels` to the nodes `copies`, and retries while the bus is unavailable.
+        """Publishes the encoded batches in `parcels` to the storage nodes that are named in `copies`.
 
-        A retry may store an event twice. The nodes detect that by epoch and LSN.
+        Retries while the bus is unavailable, so a batch may be stored twice. The nodes detect duplicates by epoch and
+        LSN.
         """
         partitions = [self._partitions[copy] for copy in copies]
         records = [
@@ -269,7 +274,7 @@ class RedoSender:
         )
 
     def heartbeat(self) -> VolumeRedoBatch:
-        """Creates an empty batch that confirms the last LSN and the durable LSN.
+        """Creates a batch without records, which tells the storage nodes the last LSN and the durable LSN.
 
         All later records have a higher timestamp than this batch.
         """
@@ -287,10 +292,10 @@ class RedoSender:
         return [self.batch(batch) for batch in self._sequencer.window(first_lsn, last_lsn)]
 
     def again(self, batch: VolumeRedoBatch, copy: str) -> None:
-        """Sends a stored batch again, to the node `copy`, which lacks it.
+        """Sends a stored batch again to the storage node named `copy`, which lacks it.
 
-        The batch belongs to the current epoch now, but keeps its `origin_epoch`. It also contains the current durable
-        LSN, so the node need not keep the batch in memory.
+        The batch is sent with the current epoch; its field `origin_epoch` does not change. The current durable LSN is
+        included, so the node need not keep the batch in memory.
         """
         again = msgspec.structs.replace(batch, epoch=self._recovery.epoch)
         if self._sequencer.durable_lsn > batch.durable_lsn:
@@ -300,9 +305,10 @@ class RedoSender:
         self.send(again, copy)
 
     def admission(self, ack: VolumeNodeAcknowledged) -> VolumeNodeAdmitted:
-        """Creates the event that lets a new or emptied node, the sender of `ack`, count for the quorum again.
+        """Creates the event that lets a storage node count for the quorum, after the node was added or lost its log.
 
-        The event names the volume's last LSN. The node counts once it has all records up to there.
+        The node is the sender of `ack`. The event has the volume's last LSN; the node counts once it has all records up
+        to that LSN.
         """
         beginning = self._recovery.beginning
         assert beginning is not None
@@ -315,7 +321,7 @@ class RedoSender:
         )
 
     def truncation(self, ahead_records_max: int) -> VolumeLogTruncated:
-        """Creates the event that begins this epoch and truncates the nodes' logs."""
+        """Creates the event that begins this writer's epoch. It tells the nodes where to truncate their logs."""
         beginning = self._recovery.beginning
         assert beginning is not None
         return VolumeLogTruncated(

@@ -86,11 +86,11 @@ class GapRepair:
             )
 
     def on_ack(self, ack: VolumeNodeAcknowledged) -> None:
-        """Notes which records the node that sent `ack` still lacks, so that `check` can send them."""
+        """Notes which records the storage node that sent `ack` still lacks, so that they can be sent to it later."""
         self.plan.on_ack(ack, self._tracker.epoch, self._clock.monotonic())
 
     def sources(self, lsn: int, but: str) -> Iterator[str]:
-        """Nodes that have the record at `lsn` in the current epoch, except `but`.
+        """Yields the storage nodes that have the record at `lsn` in the current epoch, except the node named `but`.
 
         The node with the most records comes first.
         """
@@ -109,9 +109,9 @@ class GapRepair:
         return []
 
     async def read(self, source: str, first_lsn: int, last_lsn: int) -> list[VolumeRedoBatch]:
-        """Reads stored batches of the node `source` from `first_lsn` on, as many as fit into one reply.
+        """Reads stored batches from the node `source`, starting at `first_lsn`, as many as fit into one reply.
 
-        Returns none if the node is not in this writer's epoch.
+        Returns an empty list if the node is not in this writer's epoch.
         """
         answer = await self._reader.ask(source, from_lsn=first_lsn, count=last_lsn - first_lsn + 1, whole_batches=True)
         if not answer.status.epoch == answer.status.log_epoch == self._tracker.epoch:

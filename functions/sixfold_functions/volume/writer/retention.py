@@ -40,9 +40,10 @@ from sixfold_functions.volume.protocol.retention import PATIENCE_S, ReadPoints
 
 
 async def first_since(reader: NodeClient, registry: TypeRegistry, source: VolumeReadReplied, at_ms: int) -> int:
-    """Finds the first durable LSN that was committed at `at_ms` or later, by binary search on the node `source`.
+    """Returns the first durable LSN that was committed at `at_ms` or later.
 
-    Returns the LSN after the last durable one if there is none. Raises NodeUnavailableError or CorruptLogError.
+    It does a binary search on the storage node that sent the reply `source`. If there is no such LSN, returns the LSN
+    after the last durable one. Raises NodeUnavailableError or CorruptLogError.
     """
     return await _first(reader, registry, source, lambda batch, behind_bytes: batch.committed_at_ms >= at_ms)
 
@@ -91,9 +92,10 @@ Word = VolumeReadPointReported | VolumeBackupAdvanced | VolumeTrimRequested | Vo
 
 
 class ReadPointRegistry:
-    """Tells the writer which old records readers and backups still need.
+    """Tells the writer which old records are still needed by readers and backups.
 
-    `run` is a task that reads their reports. `low_water` is called for each batch that is sent.
+    The method `run` reads their reports and must run as a task. For each batch that it sends, the writer calls the
+    method `low_water` to get the lowest LSN that a reader needs.
     """
 
     def __init__(
@@ -173,7 +175,10 @@ class ReadPointRegistry:
         return mark
 
     def held(self, low_water_lsn: int) -> tuple[int, int]:
-        """The last LSN that all backups have, and the last LSN that the user allowed to delete."""
+        """Returns two limits for deleting records: the last LSN that all backups have, and the last the user allows.
+
+        The first limit is at most `low_water_lsn`, the LSN below which no reader reads.
+        """
         backup_lsn, lost = self.holders.backup_lsn(low_water_lsn, self._clock.monotonic())
         for holder in lost:
             structlog.get_logger().warning(
@@ -232,9 +237,10 @@ async def run(
     volume: str,
     clock: clocks.Clock,
 ) -> None:
-    """Applies the retention rule regularly until cancelled.
+    """Applies a volume's retention rule at regular intervals, until cancelled.
 
-    `look` applies it once, and returns the first LSN that is kept, or 0 if nothing was deleted.
+    The callback `rule` returns the current rule. The callback `look` applies that rule once, and returns the first LSN
+    that is kept, or 0 if nothing was deleted.
     """
     log = structlog.get_logger().bind(volume=volume)
     while True:

@@ -56,10 +56,10 @@ async def announce_recovered_results(writer: WriterState) -> int:
 
 
 async def read(writer: WriterState, first_lsn: int, last_lsn: int) -> list[VolumeRedoBatch]:
-    """Reads the batches from `first_lsn` to `last_lsn` that fit into one reply, from a node in the writer's epoch.
+    """Reads batches from `first_lsn` to `last_lsn` from a storage node that is in the writer's epoch.
 
-    Returns an empty list if no node replies. Raises CompactedError if all available nodes have deleted the records.
-    That error comes from the node that has deleted the fewest records.
+    Returns as many as fit into one reply, or an empty list if no node replies. If all available nodes have deleted the
+    records, raises the CompactedError of the node that has deleted the fewest.
     """
     gone: node_client.CompactedError | None = None
     for source in writer.repairer.sources(first_lsn, but=""):
@@ -95,7 +95,7 @@ STUCK_MAX_S = 60.0
 
 
 async def recover(writer: WriterState, members: MembershipManager) -> None:
-    """Takes over the volume. When it returns, the writer's sequencer assigns LSNs."""
+    """Makes this process the writer of the volume. After the call, the writer can assign LSNs to new records."""
     stuck_s = STUCK_S
     while True:
         if await gather(writer, members):
@@ -109,9 +109,9 @@ async def recover(writer: WriterState, members: MembershipManager) -> None:
 
 
 async def gather(writer: WriterState, members: MembershipManager, newest_known: int = 0) -> bool:
-    """Starts a new epoch, which stops older writers, and collects the nodes' states.
+    """Starts a new epoch, which stops older writers, and waits for the storage nodes to report their state.
 
-    Returns False if there is a newer writer.
+    Returns False if a newer writer has taken over the volume.
     """
     recovery, log = writer.recovery, structlog.get_logger().bind(volume=writer.volume)
     epoch = recovery.begin(newest_known)

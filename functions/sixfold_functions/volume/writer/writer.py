@@ -1,10 +1,10 @@
-"""The volume's writer, usable in any process:
+"""The writer of a volume, which any process can run:
 
 `async with VolumeWriter(bus, …) as writer: await writer.append(…)`.
 
-It takes over the volume, assigns LSNs and publishes each batch to all nodes in one call. It counts the nodes'
-acknowledgements itself, so an append needs only two hops until it is acknowledged. The decisions are in `protocol`.
-`takeover.py` runs the recovery, and `append_requests.py` handles appends of other processes.
+The writer takes over the volume, assigns LSNs and publishes each batch to all nodes in one call. It counts the nodes'
+acknowledgements itself, so an append needs only two hops: to the nodes and back. The package `protocol` makes the
+decisions. `takeover.py` runs the recovery, and `append_requests.py` handles appends of other processes.
 """
 
 from __future__ import annotations
@@ -162,7 +162,7 @@ class VolumeWriter(append_queue.AppendQueue):
         return self.recovery.epoch
 
     async def start(self) -> None:
-        """Starts to take over the volume from earlier writers. `established` waits until that is done."""
+        """Starts to take over the volume from earlier writers. To wait until that is done, call `established()`."""
         await self.bus.create_topics(topics.specs(self.volume))
         await self.reader.__aenter__()
         await self.members.load()
@@ -183,7 +183,7 @@ class VolumeWriter(append_queue.AppendQueue):
     async def _hold(self) -> None:
         """Takes over the volume, then publishes the durable LSN and the results of append requests until cancelled.
 
-        It begins with the results that an earlier writer did not publish.
+        The results that an earlier writer did not publish are published first.
         """
         await takeover.recover(self.state, self.members)
         self.advance()
@@ -228,9 +228,9 @@ class VolumeWriter(append_queue.AppendQueue):
         self.pump(gather=True)
 
     def pump(self, *, gather: bool = False) -> None:
-        """Sends waiting appends.
+        """Sends the waiting appends to the storage nodes, in batches.
 
-        With `gather`, a batch that is not full waits until the previous one is durable.
+        If `gather` is true, a batch that is not full waits until the previous batch is durable.
         """
         if self.recovery.state is not recovery.State.ESTABLISHED or self.failure is not None:
             return
@@ -281,11 +281,11 @@ class VolumeWriter(append_queue.AppendQueue):
         self.changed.set()
 
     def advance(self) -> None:
-        """Call it when the tracker's durable LSN has increased. Completes the appends that are durable now."""
+        """Completes the appends that are durable now. Call this method whenever the durable LSN has increased."""
         self.durable(self.tracker.durable_lsn)
 
     def durable(self, lsn: int) -> None:
-        """Completes the appends up to `lsn`, which are durable now, and sends waiting ones."""
+        """Reports success for the appends up to `lsn`, which are durable now. Then sends the queued appends."""
         self.outlet.durable_at_ms = clocks.now_ms(self.clock)
         for append in self.sequencer.on_durable(lsn):
             waiter = append.waiter

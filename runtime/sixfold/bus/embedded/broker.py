@@ -56,9 +56,9 @@ class Committer:
         committed: Callable[[Mapping[int, protocol.Stored]], None],
         broken: Callable[[Exception], None],
     ) -> None:
-        """`committed` is called after a commit, with the partitions that got records and the last new batch of each.
+        """Creates the committer. It calls `broken` after a disk error, when no further commit is safe.
 
-        `broken` is called after a disk error. No further commit is safe then.
+        After each commit, it calls `committed` with the last new batch of each partition that got records.
         """
         self._store = store
         self._progress = progress
@@ -183,7 +183,7 @@ class PendingFetches:
         self._by_partition: dict[int, set[_Key]] = {}
 
     def add(self, session: Session, fetch: protocol.Fetch) -> None:
-        """Answers `fetch` now or later. Replaces an earlier fetch of the same consumer."""
+        """Answers a fetch request now, or later when records arrive. Replaces an earlier fetch of the same consumer."""
         key = (session.number, fetch.consumer)
         self._forget(key)
         gone = [partition for partition, _ in fetch.wants if partition not in self._store.logs]
@@ -213,7 +213,7 @@ class PendingFetches:
                     self._forget(key)
 
     def _has_one_channel(self, partition: int) -> bool:
-        """Whether only one channel reads `partition`.
+        """Whether only one channel (a low-level connection of a client) reads `partition`.
 
         A writer can send a batch directly to a channel. With several channels, the broker cannot tell which one got it.
         """
@@ -268,9 +268,9 @@ class PendingFetches:
 
 
 def _skip(fetch: protocol.Fetch, batch: protocol.Stored) -> list[protocol.Stored]:
-    """Advances `fetch` past a batch that its reader already got directly from the writer.
+    """Advances the read request `fetch` past a batch that the reading client already got directly from the writer.
 
-    Returns the batches to send to the reader, usually none. Once every `CONFIRM_RECORDS` offsets, it returns this batch
+    Returns the batches to send to that client, usually none. Once every `CONFIRM_RECORDS` offsets, it returns `batch`
     without its records, to confirm that the log has stored them.
     """
     end = batch.last_offset + 1
@@ -281,9 +281,9 @@ def _skip(fetch: protocol.Fetch, batch: protocol.Stored) -> list[protocol.Stored
 
 
 def _answer(session: Session, fetch: protocol.Fetch, found: list[protocol.Stored]) -> bool:
-    """Sends the batches `found` to the client, if there are any. Returns whether `fetch` is finished.
+    """Sends the batches in `found` to the client, if there are any. Returns whether the request `fetch` is finished.
 
-    A normal fetch is finished after one response. A fetch with `stream` set stays open until `bytes_max` were sent.
+    A normal fetch ends after one response. A streaming fetch stays open until it has got `fetch.bytes_max` bytes.
     """
     if not found:
         return False
@@ -460,7 +460,7 @@ class Broker:
         self._stop()
 
     def _wake(self, news: Mapping[int, protocol.Stored]) -> None:
-        """Answers the fetches that wait for the partitions in `news`, which have new records."""
+        """Answers the fetch requests that wait for new records. `news` has the newly stored records, by partition."""
         try:
             self._polls.wake(news)
         except Exception as error:  # any error must be reported to the waiting clients

@@ -1,4 +1,4 @@
-"""`Bus` of the embedded back end, on the client side."""
+"""The client of the embedded bus (the log in SQLite). It implements the interface `Bus`."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ this name."""
 
 
 class EmbeddedBus:
-    """A connection to the log in `folder`. Implements `Bus`."""
+    """A connection to the embedded bus, whose log is stored in a local folder. Implements the interface `Bus`."""
 
     def __init__(self, folder: Path, *, clock: clocks.Clock, settings: Settings | None = None) -> None:
         self._settings = settings or Settings()
@@ -119,7 +119,7 @@ class EmbeddedBus:
     def exporter(self, without: Sequence[str]) -> changes.Exporter:
         """Starts an export of this bus, for a backup.
 
-        Topics and groups whose whole names match one of the regular expressions `without` are left out.
+        `without` is a list of regular expressions. A topic or group is left out if its whole name matches one of them.
         """
         self._exporters += 1
         return EmbeddedExporter(self._link, self._exporters, without)

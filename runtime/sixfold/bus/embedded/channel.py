@@ -47,7 +47,7 @@ _HEAD = struct.Struct(">qq?")
 
 
 class Head(NamedTuple):
-    """Header of a datagram that one channel sends directly to another. The encoded records follow it."""
+    """Header of a datagram in which a writer sends records directly to a reader. The encoded records follow it."""
 
     offset: int
     """Offset that the writer expects the first record to get."""
@@ -63,8 +63,8 @@ _ANSWER = Head(-1, 0, settled=False)
 class Inbox:
     """A datagram socket on which the reader of a partition receives records directly from their writers.
 
-    If several readers (`Channel` objects) read the same partition, the socket belongs to the one that has most recently
-    written records itself.
+    If several readers (`Channel` objects) read the same partition, only one of them has the socket. A reader can also
+    write records, and the reader that wrote most recently gets the socket.
     """
 
     def __init__(self, folder: Path, received: Callable[[Head, bytes], None]) -> None:
@@ -102,7 +102,7 @@ class Inbox:
             return False
 
     def read(self) -> None:
-        """Calls the callback `received` with each datagram that waits in the socket."""
+        """Reads the datagrams that wait in the socket, and passes each one to the inbox's callback."""
         if self._socket is None:
             return
         try:
@@ -139,7 +139,7 @@ class Outbox:
         stopped reader would fill a shared one."""
 
     def send(self, partition: int, head: Head, payload: bytes) -> bool:
-        """Sends a datagram to the reader of `partition` without waiting. Returns whether its socket accepted it."""
+        """Sends a datagram to the reader of `partition` without waiting. Returns whether the datagram was accepted."""
         try:
             if partition not in self._sockets:
                 address = os.fsencode(inbox_path(self._folder, partition))
@@ -157,7 +157,7 @@ class Outbox:
 
 
 def inbox_path(folder: Path, partition: int) -> Path:
-    """Path of the socket for the partition with this id. Raises BusUnavailableError."""
+    """Returns the path of the socket that receives the records of `partition`. Raises BusUnavailableError."""
     return socket_path(folder, f"channel-{partition}")
 
 
@@ -332,7 +332,10 @@ class EmbeddedChannel:
         self._wake_or_fetch()
 
     def _arrived(self, head: Head, payload: bytes) -> None:
-        """Handles a datagram that another channel has sent directly. Keeps its records if they are next in order."""
+        """Handles a datagram that came directly from its sender instead of through the broker.
+
+        Keeps the datagram's records if they are the next ones that the reader expects.
+        """
         if head == _ANSWER:
             if len(self._records) < RECORDS_MAX:  # otherwise the reader gets the newest answers from the log
                 self._take(payload, -1)
@@ -470,9 +473,9 @@ class EmbeddedChannel:
             self._wake()
 
     def reconnected(self) -> None:
-        """After a reconnect, repeats the pending fetch request, and stores the last record passed to `send` again.
+        """After a reconnect, repeats the pending fetch request and the last write of the method `send`.
 
-        The process that owned the log before may not have stored that record.
+        The process that owned the log before may not have stored the record of that write.
         """
         if self._number and self._fetch_bytes > 0:
             self._fetch()

@@ -102,7 +102,7 @@ class TopicCache:
                     self._places[identity] = TopicPartition(name, number)
 
     async def ranges(self, partitions: list[int]) -> list[Offsets]:
-        """The readable offsets of partitions, given by id."""
+        """Returns the start and end offset of each partition. `partitions` is a list of numeric partition ids."""
         reply = await self._link.call(protocol.GetOffsets(partitions=partitions), protocol.Ranges)
         return [Offsets(start, end) for start, end in reply.ranges]
 
@@ -115,7 +115,7 @@ class TopicCache:
         return await self.fresh(ask)
 
     async def offset_at(self, partition: TopicPartition, timestamp_ms: int) -> int:
-        """Offset of the first record with this or a later timestamp."""
+        """Returns the offset of the first record in `partition` whose timestamp is `timestamp_ms` or later."""
 
         async def ask() -> int:
             request = protocol.OffsetAt(partition=await self.partition_id(partition), timestamp_ms=timestamp_ms)
@@ -142,7 +142,8 @@ class TopicCache:
     ) -> list[Position]:
         """Appends records, stores `state` and commits `offsets` (by partition id) in one transaction.
 
-        With `keep`, a timeout raises InDoubtError, which lets the caller wait again for the same write.
+        If `keep` is true, a timeout raises InDoubtError: the write may still succeed, and the caller can use the error
+        to wait for it again.
         """
         for name in {record.topic for record in records}:
             await self.topic(name)

@@ -70,7 +70,10 @@ class Calls:
     """
 
     def __init__(self, silence_max_s: float, owner: Callable[[], str]) -> None:
-        """`owner` returns a description of the process that owns the log, for error messages."""
+        """Sets the limit `silence_max_s`: waiting requests fail if the log's owner sends nothing for that long.
+
+        The callback `owner` returns a description of the process that owns the log, for error messages.
+        """
         self._silence_max_s = silence_max_s
         self._owner = owner
         self._calls: dict[int, Call] = {}
@@ -83,7 +86,7 @@ class Calls:
         return bool(self._calls)
 
     def add(self, request: protocol.Call, *, keep: bool = False) -> Call:
-        """Starts to track `request`. The caller must send it right afterwards.
+        """Registers `request` as waiting for a reply. The caller must send the request right afterwards.
 
         With `keep`, the request stays registered after a timeout, so that the caller can wait for it again.
         """
@@ -97,8 +100,8 @@ class Calls:
     async def reply(self, call: Call) -> protocol.Reply:
         """Waits for the reply to `call`.
 
-        Raises BusUnavailableError (or its subclass InDoubtError) after a timeout. If `fail` is called meanwhile, raises
-        the error that was passed to it.
+        Raises BusUnavailableError (or its subclass InDoubtError) after a timeout. If the method `fail` is called during
+        the wait, raises the error that `fail` was given.
         """
         kept = False
         try:
@@ -111,7 +114,7 @@ class Calls:
                 self.forget(call)
 
     def again(self, call: Call) -> None:
-        """Restarts the timeout of a write that raised InDoubtError, so that `reply` can wait for it again."""
+        """Restarts the timeout of `call`, a write that raised InDoubtError. The method `reply` can then wait again."""
         loop = asyncio.get_running_loop()
         call.awaited, call.sends, call.sent_s = True, 1, loop.time()
         if self._timer is None:
@@ -132,7 +135,7 @@ class Calls:
         self._heard_s = asyncio.get_running_loop().time()
 
     def lost(self) -> None:
-        """Suspends the timeouts of the waiting requests, because the connection to the owner of the log broke."""
+        """Suspends the timeouts of the waiting requests, because the connection to the broker process broke."""
         self._heard_s = math.inf
 
     def resend(self) -> Iterator[protocol.Call]:
@@ -198,7 +201,7 @@ class Calls:
 
 
 def silent(owner: str, silence_s: float) -> str:
-    """Returns the error message for an owner of the log that is alive but does not respond."""
+    """Returns the error message that says that the process `owner`, which owns the embedded log, does not respond."""
     return (
         f"the owner of the bus, {owner}, has not responded for {silence_s:g} s; it may be suspended, or its "
         "disk may hang. Resume it, or end it so that another process takes over"
@@ -225,7 +228,7 @@ class ConnectionListener(Protocol):
         """
 
     def failed(self, error: errors.SixfoldError) -> None:
-        """Called when no process that owns the log can be reached."""
+        """Called when the client cannot reach the broker, which is the process that owns the embedded log."""
 
 
 class _Connection(protocol.FrameProtocol):
@@ -296,7 +299,7 @@ class BrokerConnection:
         return self._server is not None and self._server.running
 
     async def open(self) -> None:
-        """Connects. Raises BusError if the log cannot be opened or no owner responds."""
+        """Connects to the process that owns the log. Raises BusError if none responds or the log cannot be opened."""
         self._connection = await self._connect()
         self._calls.heard()
 
@@ -317,7 +320,7 @@ class BrokerConnection:
             self._server = None
 
     def attach(self, consumer: ConnectionListener) -> int:
-        """Registers `consumer` and returns its number, to which the owner of the log addresses messages."""
+        """Registers `consumer` and returns the number that the broker uses to send messages to this consumer."""
         number = next(self._consumer_ids)
         self._consumers[number] = consumer
         return number
@@ -336,11 +339,11 @@ class BrokerConnection:
         offsets: list[tuple[int, int]] | None = None,
         keep: bool = False,
     ) -> list[int]:
-        """Appends records, stores state and commits offsets atomically. Returns the base offsets of the batches.
+        """Appends records, stores state and commits offsets atomically. Returns the first offset of each batch.
 
-        If the process that owns the log dies before it replies, the write is sent again to the next owner. Raises
-        BusUnavailableError if no owner responds; the records may or may not be stored then. With `keep`, that error is
-        an InDoubtError: `again(error.call)` waits for the same write, so it is stored only once.
+        If the broker process dies before it replies, the write is sent again to the next broker. Raises
+        BusUnavailableError if no broker responds; the records may or may not be stored. If `keep` is True, the error is
+        an InDoubtError. Pass `error.call` to the method `again` to wait for the same write, which is stored only once.
         """
         request = protocol.Write(
             producer=self.producer,
@@ -365,10 +368,10 @@ class BrokerConnection:
         self._calls.forget(call)
 
     async def call(self, request: protocol.Call, kind: type[R], *, keep: bool = False) -> R:
-        """Sends `request` to the process that owns the log, and returns the reply, which has the type `kind`.
+        """Sends `request` to the broker (the process that owns the log), and returns its reply of the type `kind`.
 
-        Raises the error that the owner reports. If the owner does not respond, raises BusUnavailableError, or with
-        `keep` an InDoubtError, after which the caller can wait for the reply again.
+        Raises the error that the broker reports. If the broker does not respond, raises BusUnavailableError. If `keep`
+        is true, raises InDoubtError instead, and the caller can then wait for the reply again.
         """
         if self._closed:
             raise BusUnavailableError("the bus is not open; use it inside `async with`")
@@ -404,9 +407,10 @@ class BrokerConnection:
     def post(
         self, message: protocol.Fetch | protocol.Join | protocol.Leave | protocol.Revoked | protocol.Forward
     ) -> None:
-        """Sends a message that has no reply.
+        """Sends the broker a message that needs no reply.
 
-        Without a connection, the message is dropped. After the reconnect, `ConnectionListener.reconnected` is called.
+        Without a connection, the message is dropped. The listener's method `reconnected` is called once there is a new
+        connection.
         """
         if self._connection is not None:
             self._connection.send(protocol.encode(message))

@@ -1,6 +1,6 @@
 """Consumers of the embedded bus.
 
-Each consumer always has one fetch request waiting at the owner of the log, which answers it when records arrive.
+Each consumer always has one open fetch request. The process that owns the log answers it when records arrive.
 """
 
 from __future__ import annotations
@@ -295,7 +295,7 @@ class BaseConsumer:
     def _pump(self) -> None:
         """Requests more records for the partitions that have little data in their buffers.
 
-        Does nothing if all of these records were already requested.
+        Sends nothing if an earlier request already asks for the same records.
         """
         if not self._number:
             return
@@ -318,7 +318,10 @@ class BaseConsumer:
             _settle_future(self._arrived)
 
     def pushed(self, message: protocol.Push) -> None:
-        """Handles the response to a fetch: buffers its records, or keeps its error for the next `fetch`."""
+        """Handles the broker's response to a fetch request: buffers the records.
+
+        If the response is an error, the next call of the method `fetch` raises it.
+        """
         if isinstance(message, protocol.Fetched):
             wants = self._asked.answered(message)
             if wants is not None:
@@ -403,7 +406,7 @@ class BaseConsumer:
             raise
 
     def _note_rows(self, offsets: Mapping[TopicPartition, int], notes: Mapping[TopicPartition, str]) -> State:
-        """Returns the state rows that store `notes`, the texts that are committed together with `offsets`.
+        """Returns the table rows that store the metadata of an offset commit. `notes` has the text for each partition.
 
         The rows belong to an internal table, and are written in the same transaction as the offsets.
         """
@@ -423,7 +426,8 @@ class BaseConsumer:
     def _take_doubt(self, *wanted: object) -> _Doubt | None:
         """Returns the previous commit if it got no reply and the caller now repeats it; otherwise None.
 
-        `wanted` has the records, state and offsets of the new commit. If they differ, the previous one is forgotten.
+        `wanted` has the records, state and offsets of the new commit. If the two commits differ, the previous one is
+        forgotten.
         """
         doubt, self._doubt = self._doubt, None
         if doubt is None or doubt[:3] == wanted:
@@ -515,7 +519,7 @@ def _settle_future(future: asyncio.Future[None]) -> None:
 
 
 class PinnedConsumer(BaseConsumer):
-    """A consumer of partitions that the caller selects."""
+    """A consumer that reads a fixed list of partitions, which the caller chooses instead of a consumer group."""
 
     def __init__(
         self,

@@ -88,8 +88,8 @@ def shares_of(members: Mapping[int, frozenset[str]], partitions: Mapping[str, Se
 def _keeper(share: Share, ids: Sequence[int], current: Mapping[int, int]) -> int | None:
     """Selects the group member that keeps `share`, a set of partitions that are assigned together.
 
-    This is the subscriber that now owns most of the share's partitions, `ids`. In a tie, the member with the lowest
-    number wins. Returns None if no subscriber owns any of them.
+    `ids` are these partitions, and `current` maps each partition to its owner. The subscribed member that owns most of
+    them is selected; in a tie, the one with the lowest number. Returns None if no subscribed member owns any.
     """
     having = Counter(current[partition] for partition in ids if current.get(partition) in share[0])
     return min(having, key=lambda member: (-having[member], member), default=None)
@@ -159,7 +159,7 @@ class Group:
         return self._owner.get(partition) == member
 
     def owned(self, member: int) -> list[int]:
-        """The partitions of `member`."""
+        """Returns the ids of the partitions that the group member `member` owns."""
         return [partition for partition, owner in self._owner.items() if owner == member]
 
     def join(self, member: int, topics: frozenset[str], claims: Iterable[int] = ()) -> list[int]:
@@ -174,7 +174,7 @@ class Group:
         return held
 
     def replace(self, old: int, new: int, topics: frozenset[str]) -> list[int]:
-        """Replaces the member `old` with `new`, which has the same stable name and has connected again.
+        """Replaces the group member `old` with `new`: the same consumer, which has reconnected under its fixed name.
 
         Returns the partitions that `old` had. They are free now, and the caller assigns them to `new`.
         """
@@ -197,7 +197,10 @@ class Group:
         return released
 
     def expire(self, revoke: Action) -> list[Action]:
-        """Takes away the partitions that a member has not released by the deadline of the revocation `revoke`."""
+        """Takes partitions away from a group member that has not released them in time.
+
+        `revoke` is the earlier request to release them, whose deadline has passed.
+        """
         late = [partition for partition in revoke.partitions if self._revoking.get(partition) == revoke.serial]
         self.release(revoke.member, late)
         return [Action(Verb.LOSE, revoke.member, tuple(late))] if late else []
@@ -237,9 +240,9 @@ class Group:
         return actions
 
     def _held_back(self, partitions: Mapping[str, Sequence[int]], target: Mapping[int, int]) -> set[int]:
-        """Returns the partitions that cannot be given to their `target` member yet.
+        """Returns the partitions that cannot move to their new member yet. `target` maps each partition to that member.
 
-        Partitions with the same number move together, so all of them wait until the previous owner has released each.
+        Partitions with the same number in different topics move together, so they wait until all of them were released.
         """
         return {
             partition
@@ -316,7 +319,10 @@ class Coordinator:
         return member is not None and self._groups[member.join.group].owns(member.number, partition)
 
     def join(self, session: Session, join: protocol.Join) -> None:
-        """Adds a consumer to its group and rebalances. Also used to rejoin after the log got a new owner."""
+        """Adds a consumer to its group, and rebalances the group.
+
+        Consumers also join again in this way after another process has become the broker.
+        """
         missing = [topic for topic in join.topics if topic not in self._catalogue.topics]
         if missing and not join.claims:
             self._refuse(session, join, validation.unknown_topic(missing[0]))
@@ -365,7 +371,10 @@ class Coordinator:
         self._remove([member for member in gone if member.join.member is None])
 
     def _give_up(self, number: int) -> None:
-        """Removes a group member whose partitions were reserved for it, if it has not reconnected in time."""
+        """Removes the disconnected member `number` from its consumer group, unless it has reconnected in time.
+
+        Until now, its partitions were reserved for it.
+        """
         if number not in self._silent:
             return
         self._silent.discard(number)

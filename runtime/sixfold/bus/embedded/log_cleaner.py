@@ -259,7 +259,10 @@ class LogCleaner:
         before: Callable[[], None],
         broken: Callable[[Exception], None],
     ) -> None:
-        """Starts after `first_in_s`. Calls `before` before each transaction, and `broken` after a disk error."""
+        """Schedules the first cleanup of the log in `first_in_s` seconds.
+
+        The callback `before` runs before each database transaction. The callback `broken` runs after a disk error.
+        """
         self._store = store
         self._catalogue = catalogue
         self._settings = settings

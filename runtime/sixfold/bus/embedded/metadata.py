@@ -37,7 +37,7 @@ class Catalogue:
             self.topics[spec.name] = protocol.Topic(spec, partitions)
 
     def spec_of(self, partition: int) -> TopicSpec | None:
-        """Settings of the topic that a partition belongs to; None if it was deleted."""
+        """Returns the settings of the topic of the partition with this id; None if the topic was deleted."""
         log = self._store.logs.get(partition)
         return None if log is None else self.topics[log.topic].spec
 
@@ -105,7 +105,7 @@ class Catalogue:
         return bool(logs)
 
     def delete(self, name: str) -> tuple[int, ...]:
-        """Deletes a topic and returns its partition ids. Batches are deleted later. Raises UnknownTopicError."""
+        """Deletes a topic and returns its partition ids. Its records are deleted later. Raises UnknownTopicError."""
         topic = self.topics.get(name)
         if topic is None:
             raise validation.unknown_topic(name)
@@ -129,9 +129,9 @@ _MEMBER = "member:"
 
 
 class ShutdownMarkers:
-    """Markers that tell the next process that owns the embedded log whether clients will reconnect to it.
+    """Markers in the embedded log that tell its next owner (a process) whether clients will reconnect.
 
-    The current owner stores them in the log. It removes them when it stops cleanly and no client remains.
+    The current owner stores the markers, and removes them when it stops cleanly and no client remains.
     """
 
     def __init__(self, store: Store) -> None:
@@ -156,16 +156,17 @@ class ShutdownMarkers:
             self._members.add(name)
 
     def leave(self, *, members: bool, clients: bool) -> None:
-        """Removes the markers that are no longer needed when the owner of the log stops.
+        """Removes the stored markers that announce reconnecting clients, unless such clients remain.
 
-        `members` is whether group members remain. `clients` is whether other processes are still connected.
+        Called when the process that owns the log stops. `members` is True if members of consumer groups remain.
+        `clients` is True if other processes are still connected.
         """
         self._change(remove=[*([] if members else self._members), *([] if clients else [_OWNER])])
 
     def _change(self, *, add: Iterable[str] = (), remove: Iterable[str] = ()) -> bool:
-        """Adds and removes markers. Returns False if the disk is full.
+        """Adds and removes shutdown markers. Returns False if the disk is full.
 
-        That is no error: markers only help the next owner of the log, and reads must not fail because of them.
+        A full disk raises no error: markers only help the next broker process, and must not make reads fail.
         """
         with contextlib.suppress(apsw.FullError), self._store.transaction():
             for name in add:
@@ -179,7 +180,7 @@ class ShutdownMarkers:
 def _runs(process: int) -> bool:
     """Whether a process with this id exists.
 
-    The id may have been reused. A consumer group then only waits a little longer for its members.
+    The answer can be wrong if the id was reused. That only makes a consumer group wait a little longer for its members.
     """
     try:
         os.kill(process, 0)

@@ -86,7 +86,10 @@ class FrameProtocol(asyncio.Protocol, abc.ABC):
                 self.transport.abort()
 
     def _parse(self, buffer: bytes | bytearray) -> int:
-        """Decodes each complete frame in `buffer` and passes it to `received`. Returns the number of bytes used."""
+        """Decodes each complete frame in `buffer`, and passes its message to the method `received`.
+
+        Returns the number of bytes that were decoded.
+        """
         at = 0
         size = len(buffer)
         with memoryview(buffer) as view:
@@ -192,7 +195,7 @@ class DeleteTopic(_Message, tag=4, kw_only=True):
 class Write(_Message, tag=5, kw_only=True):
     """A request to append records, store state and commit offsets, all atomically.
 
-    `retry` is set if the request is sent again, and the process that owned the log before may already have stored it.
+    The field `retry` is true if the request is sent again. The previous broker process may already have stored it.
     """
 
     id: int = 0
@@ -234,7 +237,7 @@ class GetState(_Message, tag=9, kw_only=True):
 
 
 class ScanState(_Message, tag=10, kw_only=True):
-    """Requests rows with keys above `after`, as many as fit in a message."""
+    """Requests the rows of a state table whose keys are greater than the field `after`, as many as fit in a message."""
 
     id: int = 0
     group: str
@@ -244,9 +247,9 @@ class ScanState(_Message, tag=10, kw_only=True):
 
 
 class Fetch(_Message, tag=11, kw_only=True):
-    """Requests the records of partitions from given offsets on (`wants`).
+    """A consumer's request for records. The field `wants` lists the partitions and the offsets to start at.
 
-    Answered by `Fetched` once there are records. Replaces the consumer's previous fetch.
+    The reply, a `Fetched` message, is sent once there are records. A request replaces the consumer's previous one.
     """
 
     consumer: int
@@ -262,7 +265,7 @@ class Fetch(_Message, tag=11, kw_only=True):
 class Join(_Message, tag=12, kw_only=True):
     """A request to join a consumer group, or to rejoin it after another process has taken over the log.
 
-    `claims` are the partitions that the member had before.
+    The field `claims` lists the partitions that the member had before.
     """
 
     consumer: int
@@ -381,7 +384,8 @@ class Fetched(_Message, tag=29, kw_only=True):
 class Joined(_Message, tag=30, kw_only=True):
     """The reply to a request to join a consumer group.
 
-    `held` has the partitions that the member keeps. `kind` and `message` describe an error.
+    The field `held` lists the partitions that the member keeps. If the request failed, the fields `kind` and `message`
+    have the error's class name and text.
     """
 
     consumer: int
@@ -530,7 +534,10 @@ class Session(FrameProtocol):
         self.send(encode(message))
 
     def fail(self, identity: int, error: errors.SixfoldError) -> None:
-        """Answers the request with the id `identity` with an error. The id 0 expects no reply; the error is logged."""
+        """Sends `error` as the reply to the request whose id is `identity`.
+
+        A request with the id 0 expects no reply, so its error is only logged.
+        """
         if not identity:
             self._log(f"a record sent without acknowledgement was not stored: {error}")
             return

@@ -56,7 +56,10 @@ class Server:
         return not self._ended.done()
 
     async def start(self) -> None:
-        """Returns once the socket is open. Raises BusError if the log cannot be opened, and releases the lock."""
+        """Starts the server and waits until its socket is open.
+
+        If the log cannot be opened, releases the lock on the log and raises BusError.
+        """
         self._thread.start()
         try:
             await asyncio.shield(asyncio.wrap_future(self._ready))

@@ -303,7 +303,10 @@ class Store:
             self.load_log(msgspec.convert(row, Log))
 
     def load_log(self, log: Log) -> None:
-        """Adds a partition to `logs`. Its end offset and its totals are updated from its newest stored batch."""
+        """Adds the partition `log` to the loaded partitions of this store.
+
+        The partition's end offset and total size are first updated from its newest stored batch.
+        """
         for last, total, seen in self.execute(
             "SELECT last_offset, bytes_total, timestamp_seen FROM batches WHERE position BETWEEN ? AND ?"
             " ORDER BY position DESC LIMIT 1",
@@ -429,7 +432,10 @@ class Store:
         return found[-1 - count] if count < len(found) else None
 
     def read(self, partition: int, offset: int, bytes_max: int) -> list[protocol.Stored]:
-        """Reads batches from the one that contains `offset`: at least one, up to about `bytes_max`."""
+        """Reads a partition's batches, starting with the batch that contains `offset`.
+
+        Stops once they have `bytes_max` bytes. The batch that crosses this limit is included, even if it is the first.
+        """
         first, last = bounds(partition)
         start = first + min(max(offset, 0), OFFSET_MAX)
         found = []
@@ -492,7 +498,7 @@ class Store:
             yield Head(last_offset, timestamp_max, bytes_total)
 
     def truncate(self, partition: int, start: int) -> None:
-        """Deletes all batches before `start`, which must be the start of a batch. Needs a transaction."""
+        """Deletes all batches before the offset `start`, at which a batch must begin. Must run in a transaction."""
         log = self.change(partition)
         log.start, log.head = start, None
         first, _ = bounds(partition)
@@ -509,7 +515,7 @@ class Store:
         self.execute("UPDATE partitions SET clean_offset = ? WHERE id = ?", (end, partition))
 
     def bytes_between(self, partition: int, start: int, end: int) -> int:
-        """Size of the batches from `start` to before `end`."""
+        """Returns the size in bytes of the batches from offset `start` up to, but not including, offset `end`."""
         first, _ = bounds(partition)
         where = (first + start, first + end)
         return int(self.execute("SELECT total(bytes) FROM batches WHERE position >= ? AND position < ?", where).get)
@@ -521,5 +527,5 @@ def position(partition: int, offset: int) -> int:
 
 
 def bounds(partition: int) -> tuple[int, int]:
-    """First and last row id of a partition's batches."""
+    """Returns the lowest and the highest SQLite row id that a record batch of `partition` can have."""
     return position(partition, 0), position(partition, OFFSET_MAX)

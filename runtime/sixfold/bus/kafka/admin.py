@@ -176,11 +176,11 @@ class TopicAdmin:
         self._listed_s = float("-inf")
 
     async def open(self) -> None:
-        """Connects.
+        """Connects to the Kafka cluster.
 
-        Raises BusUnavailableError if no broker accepts a connection within `connect_timeout_s`, or none responds within
-        `answer_timeout_s`, or if the brokers tell clients an address that is not reachable. Raises BusRefusedError if a
-        broker rejects this client.
+        Raises BusUnavailableError if no broker accepts a connection within the setting `connect_timeout_s`, if none
+        responds within the setting `answer_timeout_s`, or if the brokers advertise an unreachable address. Raises
+        BusRefusedError if a broker rejects this client.
         """
         servers = await connection.reachable_brokers(self._bootstrap, self._settings.connect_timeout_s)
         begun = self._clock.monotonic()
@@ -235,9 +235,9 @@ class TopicAdmin:
         await connection.stop(client.close(), client._client, STOP_S)
 
     async def call(self, doing: str, request: Callable[[Any], Awaitable[_T]]) -> _T:
-        """Sends an idempotent request. `doing` describes it in error messages.
+        """Sends an idempotent request to Kafka. `doing` is a description of the request for error messages.
 
-        Retries while brokers are unavailable, for at most `request_timeout_s`.
+        Retries while brokers are unavailable, for at most the time in the setting `request_timeout_s`.
         """
         if self._client is None:
             raise errors.UsageError(f"the bus is not open while {doing}; use it inside `async with`")
@@ -337,7 +337,7 @@ class TopicAdmin:
         return self._known.get(name)
 
     async def confirm(self, names: Iterable[str]) -> None:
-        """Removes topics from the cache that are gone or have another number of partitions now."""
+        """Removes each topic in `names` from the cache if it was deleted or its number of partitions has changed."""
         now_s = self._clock.monotonic()
         met = {name: self._known[name] for name in names if name in self._known}
         old = [name for name, topic in met.items() if now_s - topic.seen_s >= self._settings.topic_age_s_max]

@@ -173,7 +173,7 @@ _CERTIFICATE_WANTED = (
 
 
 def options(settings: KafkaSettings) -> dict[str, Any]:
-    """Authentication arguments for every aiokafka client. Empty for an open cluster."""
+    """Returns the authentication arguments for every aiokafka client: the security protocol, TLS and SASL."""
     found = settings.security
     made: dict[str, Any] = {"security_protocol": found.protocol}
     if found.tls:
@@ -191,12 +191,12 @@ def options(settings: KafkaSettings) -> dict[str, Any]:
 
 @functools.lru_cache(maxsize=8)
 def _tokens(found: settings.Security) -> Tokens:
-    """The token provider, shared by all clients of a process so that they use the same token."""
+    """Returns the token provider for these security settings. All clients of a process share it and its token."""
     return Tokens(found, clocks.SystemClock())
 
 
 def _stamps(found: settings.Security) -> tuple[int, ...]:
-    """Modification times of the certificate files, so that new clients use renewed certificates."""
+    """Returns the modification times of the TLS certificate files, to detect when a certificate was renewed."""
     try:
         return tuple(Path(path).stat().st_mtime_ns for path in _files(found))
     except OSError as error:

@@ -23,10 +23,10 @@ FAILURES = (kafka.KafkaError, OSError, TimeoutError)
 
 
 class Brokers:
-    """Connections to the brokers that lead partitions. A channel has one such set for reading and one for writing.
+    """A set of connections to the Kafka brokers that lead partitions.
 
-    A broker answers the requests of a connection in order. A fetch that waits for records would delay writes on the
-    same connection.
+    The class `Channel` has one set for reading and one for writing, because a broker answers the requests of a
+    connection in order. A fetch that waits for records would delay writes on the same connection.
     """
 
     def __init__(
@@ -44,14 +44,14 @@ class Brokers:
         self._closed = False
 
     def to(self, partition: TopicPartition) -> raw_protocol.Link | None:
-        """The open connection to the partition's leader. If the result is None, call `open` to connect."""
+        """Returns the open connection to the partition's leader, or None. If None, call the method `open`."""
         found = self._links.get(self._leaders.get(partition, -1))
         return found if found is not None and found.is_open else None
 
     async def open(self, partitions: Collection[TopicPartition]) -> str:
         """Finds the leaders of these partitions and connects to them, without retries.
 
-        Returns an error message, or "".
+        Returns an error message, or an empty string on success.
         """
         try:
             async with asyncio.timeout(self._settings.connect_timeout_s):
@@ -162,7 +162,10 @@ class Inbox:
                 await self._clock.sleep(min(left_s, self._settings.retry_backoff_ms / 1000))
 
     async def _fetch(self, wait_s: float, count: int) -> list[Record] | None:
-        """Sends one fetch. Returns None if there was no usable response."""
+        """Sends one fetch request to the partition's leader, and returns the records. None if no usable response came.
+
+        The broker waits up to `wait_s` for about `count` records.
+        """
         leader = self._brokers.to(self._place)
         if leader is None:
             await self._brokers.open([self._place])
@@ -344,7 +347,7 @@ class Outbox:
             self._sending = asyncio.create_task(self._reach(), name="channel sends again")
 
     async def _reach(self) -> None:
-        """Reconnects to the partition's leader, with growing waits, and repeats the last record passed to `send`."""
+        """Reconnects to the partition's leader, and sends the most recent record again. Retries with backoff."""
         if self._clock.monotonic() - self._sent_at > STEADY_S:
             self._again_s = 0.0
         while self._last is not None:

@@ -47,7 +47,7 @@ class ClientThread:
         running.wait()
 
     def call(self, step: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
-        """Runs `step` in the thread.
+        """Runs the coroutine `step` in the Kafka client's thread.
 
         Returns a future for the caller's event loop. Raises UsageError if the bus is not open.
         """
@@ -107,7 +107,7 @@ class _Remote:
 
 
 class ThreadedBus(_Remote):
-    """A `Bus` whose `KafkaBus` runs in its own thread."""
+    """A `Bus` that passes all calls to a Kafka client, which runs in a separate thread."""
 
     def __init__(self, bus: KafkaBus, clock: clocks.Clock) -> None:
         super().__init__(ClientThread(), bus)
@@ -145,14 +145,14 @@ class ThreadedBus(_Remote):
         return ThreadedConsumer(self._thread, self._target.assign(partitions, start=start, group=group), self._clock)
 
     def channel(self, partition: TopicPartition, offset: int | None = None) -> _Remote:
-        """Creates a channel that reads `partition` from `offset` or from its end.
+        """Creates a low-level connection ("channel") that reads `partition` from `offset` or from its end.
 
-        It runs in the Kafka client's thread.
+        The channel runs in the Kafka client's thread.
         """
         return _Remote(self._thread, self._target.channel(partition, offset))
 
     def in_thread(self, make: Callable[[KafkaBus], T]) -> T:
-        """Returns a proxy of the result of `make(bus)`. The proxy runs async methods in the Kafka client's thread."""
+        """Calls `make` with the bus. Returns a proxy that runs the result's async methods in the client's thread."""
         return cast("T", _Remote(self._thread, make(self._target)))
 
 

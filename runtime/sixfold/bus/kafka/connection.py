@@ -45,10 +45,10 @@ name server of a container network may delay all requests while it asks others f
 
 
 async def reachable_brokers(bootstrap: str, timeout_s: float, names_s: float = NAMES_S) -> str:
-    """Returns those of the brokers (`host:port[,host:port…]`) that accept a connection first.
+    """Returns the brokers in `bootstrap` (`host:port[,host:port…]`) that are fastest to accept a connection.
 
-    Returns all if only one is named, or if none accepts a connection within `timeout_s`. Resolving names has its own
-    timeout, `names_s`.
+    Returns `bootstrap` unchanged if it has only one broker, or if none accepts a connection within `timeout_s`. DNS
+    lookups have their own timeout, `names_s`.
     """
     named = [each.strip() for each in bootstrap.split(",") if each.strip()]
     if len(named) < 2:
@@ -86,7 +86,7 @@ async def check_advertised(servers: str, client: Any, timeout_s: float) -> None:
 
 
 async def reach(named: str, timeout_s: float, names_s: float) -> None:
-    """Checks that the broker `named` (`host:port`) accepts a connection. Raises OSError if it does not.
+    """Checks that a Kafka broker accepts a connection, else raises OSError. `named` is its address, `host:port`.
 
     Raises TimeoutError if the DNS lookup takes longer than `names_s`, or connecting takes longer than `timeout_s`.
     """
@@ -195,7 +195,7 @@ def unknown_topic(name: str) -> UnknownTopicError:
 
 
 def fenced(partitions: object, reason: object = "") -> FencedError:
-    """The error for partitions that another member owns now."""
+    """Returns the error for a commit that failed because another group member now owns `partitions`."""
     tail = f" ({reason})" if str(reason) else ""
     return FencedError(f"{partitions} was reassigned to another member{tail}; nothing was committed")
 
@@ -339,11 +339,11 @@ async def start(client: Any, timeout_s: float) -> None:
 async def stop(stopping: Coroutine[Any, Any, object], network: Any, timeout_s: float) -> bool:
     """Closes an aiokafka client by running `stopping`, the coroutine of its `stop` or `close` method.
 
-    Returns whether this succeeded in time and without errors.
+    Returns whether closing succeeded in time and without errors.
 
-    After the timeout, the task is cancelled, and abandoned if it still does not end. The connections of `network`,
-    aiokafka's inner client, are closed in any case. If the caller is cancelled, closing finishes first, unless
-    the caller is cancelled a second time.
+    After `timeout_s`, the coroutine is cancelled, and abandoned if it still does not end. `network` is aiokafka's inner
+    client; its connections are closed in any case. If the caller is cancelled, closing finishes first, unless the
+    caller is cancelled a second time.
     """
     return await shielded(_stop(stopping, network, timeout_s))
 
@@ -368,9 +368,9 @@ async def _stop(stopping: Coroutine[Any, Any, object], network: Any, timeout_s: 
 
 
 async def end(task: asyncio.Task[Any], timeout_s: float) -> None:
-    """Cancels `task`, which must not belong to aiokafka, and waits for its end.
+    """Cancels `task` and waits for its end. Do not use it for aiokafka's own tasks.
 
-    After `timeout_s`, the task is abandoned.
+    Stops waiting after `timeout_s`, even if the task still runs.
     """
     task.cancel()
     await asyncio.wait({task}, timeout=timeout_s)
@@ -395,10 +395,10 @@ def _leave(task: asyncio.Task[Any]) -> None:
 
 
 def has_lost_its_group(client: Any) -> bool:
-    """Whether aiokafka has stopped coordinating the group, which is permanent.
+    """Whether the aiokafka consumer `client` has stopped taking part in its consumer group. It never recovers.
 
-    The cause is a connection that closed during a write. aiokafka does not treat this as a Kafka error, and its task
-    ends.
+    This happens when a connection closes during a write. aiokafka does not treat that as a Kafka error, so its task for
+    group coordination ends.
     """
     task = getattr(client._coordinator, "_coordination_task", None)
     return task is not None and task.done()
@@ -448,7 +448,7 @@ class FetchTuner:
         self._tell()
 
     def remove(self, fetcher: Any) -> None:
-        """Unregisters the fetcher of a closed consumer, if it is registered, and adjusts the limits of the others."""
+        """Unregisters the aiokafka fetcher of a closed consumer, if known, and adjusts the other consumers' limits."""
         if fetcher in self._fetchers:
             self._fetchers.remove(fetcher)
             self._tell()

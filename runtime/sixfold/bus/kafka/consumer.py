@@ -37,11 +37,11 @@ from sixfold.bus.kafka.state.restore import Standby
 
 
 def spread(members: Mapping[str, Iterable[str]], partitions: Mapping[str, int]) -> dict[str, dict[str, list[int]]]:
-    """Assigns partitions to members by topic. Free of I/O.
+    """Assigns the partitions of each topic to the members that subscribe to it. Does no I/O.
 
-    `members` has the topics of each member, `partitions` the number of partitions by topic. Subscribers are sorted by
-    name, and partition p goes to subscriber p, modulo their number. If all members subscribe to the same topics, a
-    member gets the same partition numbers of each topic.
+    `members` has the topics of each member. `partitions` has the number of partitions of each topic. A topic's n
+    subscribers are sorted by name, and partition p goes to the subscriber at index p modulo n. If all members subscribe
+    to the same topics, a member gets the same partition numbers of each topic.
     """
     shares: dict[str, dict[str, list[int]]] = {member: {} for member in members}
     subscriptions = {member: set(names) for member, names in members.items()}
@@ -55,7 +55,7 @@ def spread(members: Mapping[str, Iterable[str]], partitions: Mapping[str, int]) 
 class Assignor:
     """A partition assignor for aiokafka that gives partitions with the same number to the same group member.
 
-    The callback `taken` is called at each assignment, before anything is fetched.
+    The constructor takes a callback, which is called at each assignment, before anything is fetched.
     """
 
     name = "sixfold-copartition"
@@ -79,7 +79,7 @@ class Assignor:
         }
 
     def on_assignment(self, assignment: Any) -> None:
-        """Reports a new assignment of partitions by calling `taken`, the callback that the constructor got.
+        """Reports a new assignment of partitions by calling the callback that was passed to the constructor.
 
         aiokafka calls this right after an assignment, before any other task can fetch.
         """
@@ -97,7 +97,7 @@ LOOK_MS = 1_000
 class KafkaConsumer:
     """The `Consumer` on Kafka: reads records, commits results and reads state tables.
 
-    It either joins `group` for the topics `names`, or reads exactly the partitions `pinned`.
+    It either joins a consumer group that reads a list of topics, or reads a fixed list of partitions.
     """
 
     def __init__(
@@ -311,7 +311,10 @@ class KafkaConsumer:
         return before is not None and partition.partition >= before.partitions
 
     def _look(self, now: Mapping[str, admin.TopicVersion]) -> None:
-        """Requests a rebalance if topics have changed since this consumer last took over partitions."""
+        """Requests a rebalance if topics have changed since this consumer last took over partitions.
+
+        `now` has the current id and partition count of each topic.
+        """
         if not self._members.ready.is_set():
             return
         network = self._client._client
@@ -359,9 +362,9 @@ class KafkaConsumer:
         return bool(portions)
 
     async def fetch_portions(self, wait_s: float) -> list[Portion]:
-        """Fetches the next record batches of one partition, still encoded.
+        """Fetches the next record batches of one partition, without decoding them.
 
-        Returns none if nothing arrives in `wait_s`.
+        Returns an empty list if nothing arrives within `wait_s`.
         """
         deadline = self._shared.clock.monotonic() + wait_s
         client = self._open_client()
@@ -529,7 +532,7 @@ class KafkaConsumer:
 
 
 def _give_up(client: Any) -> None:
-    """Stops the heartbeats of a client that did not close; otherwise the group would wait for it."""
+    """Stops the heartbeats of a Kafka consumer that failed to close, so that its group does not keep waiting for it."""
     coordinator, fetcher = client._coordinator, client._fetcher
     for holder, names in ((coordinator, ("_coordination_task", "_heartbeat_task")), (fetcher, ("_fetch_task",))):
         for task in (getattr(holder, name, None) for name in names):

@@ -66,9 +66,9 @@ async def positions(client: Any, partitions: Iterable[TopicPartition], start: St
 
 
 async def _led(ask: Ask, client: Any, partitions: Collection[TopicPartition]) -> dict[TopicPartition, int]:
-    """Calls `ask` to get the offsets of `partitions`, and retries after each timeout.
+    """Gets the offsets of `partitions` with the function `ask`, and retries after each timeout.
 
-    aiokafka gives up too soon while a partition has no leader.
+    The retries are needed because aiokafka gives up too soon while a partition has no leader.
     """
     while True:
         with contextlib.suppress(kafka.KafkaTimeoutError):
@@ -100,8 +100,9 @@ class BeyondTheEnd:
     def is_lost(self, client: Any, partition: TopicPartition, offset: int, now_s: float) -> bool:
         """Whether the partition has really lost its last records, so that it now ends before `offset`.
 
-        Call it each time a broker tells `client`, an aiokafka consumer, that `offset` is beyond the end. With one
-        replica, the first report counts. With several, the reports must continue for `LOST_AFTER_S`.
+        Call this method each time a broker tells `client`, an aiokafka consumer, that `offset` is beyond the end. If
+        the partition has one replica, the result is True at once. If it has several, the result is True only after
+        these reports have continued for `LOST_AFTER_S` seconds.
         """
         known = client._client.cluster._partitions.get(partition.topic, {}).get(partition.partition)
         if known is not None and len(known.replicas) == 1:
@@ -132,7 +133,7 @@ class OffsetReader:
             await connection.stop(client.stop(), client._client, STOP_S)
 
     async def ranges(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, Offsets]:
-        """The readable offsets of these partitions, with two requests per broker."""
+        """Returns the range of readable offsets of each partition. Sends two requests to each broker."""
         client = await self.client()
         with connection.translated(self._bootstrap, "reading the offsets of partitions"):
             async with asyncio.timeout(self._settings.leader_timeout_s):

@@ -37,7 +37,7 @@ CHECK_S = 2.0
 
 
 class DeliveryTimeouts:
-    """Stops waiting for the delivery of a record, with an error, after a timeout or if its topic was deleted.
+    """Ends the wait for a record's delivery with an error if the wait times out or the record's topic is deleted.
 
     aiokafka alone would wait forever. A background task checks regularly, but only while a record waits.
     """
@@ -51,7 +51,8 @@ class DeliveryTimeouts:
     async def wait(self, future: asyncio.Future[Any], topic: str) -> Any:
         """Waits for `future`, the delivery of a record to `topic`, and returns its result.
 
-        Meanwhile, the constructor's callback `check(topic, waited_s)` runs every `CHECK_S`. Its error is raised here.
+        During the wait, the check function that was given to the constructor is called every `CHECK_S` seconds, with
+        the topic and the time waited. If the check raises an error, this method raises it too.
         """
         if not future.done():
             self._waiting[future] = (topic, self._clock.monotonic())
@@ -183,7 +184,10 @@ async def send(producer: Any, record: NewRecord, partition: int, now_ms: int) ->
 
 
 async def append(producer: Any, records: Sequence[tuple[NewRecord, int]], now_ms: int) -> list[Position]:
-    """Stores records, each in its partition, in order within each partition."""
+    """Writes records to Kafka and returns their positions. `records` has pairs of (record, partition number).
+
+    Records of the same partition keep their order.
+    """
     by_partition: dict[tuple[str, int], list[int]] = {}
     for index, (record, partition) in enumerate(records):
         by_partition.setdefault((record.topic, partition), []).append(index)
@@ -204,7 +208,7 @@ async def append(producer: Any, records: Sequence[tuple[NewRecord, int]], now_ms
 
 
 async def append_rows(producer: Any, share: changelog.Share, now_ms: int) -> int:
-    """Stores rows in one partition of a changelog. Returns the offset of the last one."""
+    """Appends the table rows in `share` to one partition of a changelog topic. Returns the offset of the last row."""
     topic, partition = share.log
     _follow(producer, topic)
     headers, none, carrier = list(share.headers), list[Header](), share.carrier
@@ -255,9 +259,9 @@ async def _append_batches(
     positions: list[Position | None],
     now_ms: int,
 ) -> None:
-    """Stores records of one partition in batches that contain only them, which is faster for many records.
+    """Writes records to one partition in batches of their own. For many records, this is faster than single sends.
 
-    Writes the position of each record into `positions`, at the record's index.
+    Each item of `records` is (index, record). The position of the stored record is put into `positions[index]`.
     """
     _follow(producer, topic)
     start = 0
@@ -289,7 +293,7 @@ def _follow(producer: Any, topic: str) -> None:
 
 
 def _is_bare(record: NewRecord) -> bool:
-    """Whether the record has neither key nor value. aiokafka sends such a record only in a batch that we build."""
+    """Whether the record has neither key nor value. aiokafka sends such a record only in a batch built by Sixfold."""
     return record.value is None and record.key is None
 
 
@@ -328,7 +332,7 @@ class Publisher:
             await producer.client.force_metadata_update()
 
     async def place(self, records: Sequence[NewRecord]) -> list[tuple[NewRecord, int]]:
-        """Selects the partition of each record. Raises for an invalid record before any record is stored."""
+        """Returns each record with its target partition. Stores nothing; raises an error for an invalid record."""
         names = {record.topic for record in records}
         if len(names) > 1:
             await self._admin.confirm(names)

@@ -93,7 +93,7 @@ def stored(answer: bytes) -> dict[int, int]:
 
 
 def fetch(place: TopicPartition, offset: int, *, wait_ms: int, bytes_min: int, bytes_max: int) -> list[bytes]:
-    """Encodes a Fetch request for a partition. The broker responds as soon as there are `bytes_min`."""
+    """Encodes a Fetch request for the partition `place`. The broker responds as soon as it has `bytes_min` bytes."""
     return [
         _FETCH.pack(-1, wait_ms, bytes_min, bytes_max, 0, 0, -1, 1),
         _text(place.topic),
@@ -126,9 +126,9 @@ def fetched(answer: bytes) -> Fetched:
 
 
 def records(data: bytes, place: TopicPartition, offset: int) -> tuple[list[Record], int]:
-    """Decodes the records in `data` from `offset` on.
+    """Decodes the Kafka record batches in `data`, which come from the partition `place`.
 
-    Returns them and the next offset. Raises AnswerError if damaged.
+    Returns the records from `offset` on, and the next offset to read. Raises AnswerError if a batch is damaged.
     """
     topic, number = place
     found: list[Record] = []
@@ -251,7 +251,10 @@ class Link(asyncio.Protocol):
 
 
 async def open_link(host: str, port: int, settings: KafkaSettings, lost: Callable[[], None]) -> Link:
-    """Connects to a broker. Raises OSError, TimeoutError and errors of aiokafka."""
+    """Connects to a broker. Raises OSError, TimeoutError and errors of aiokafka.
+
+    The callback `lost` is called once if the connection breaks later.
+    """
     opened = await conn.create_conn(
         host,
         port,

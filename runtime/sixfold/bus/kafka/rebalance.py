@@ -45,13 +45,13 @@ class TopicWatcher:
         self._watching: asyncio.Task[None] | None = None
 
     def add(self, names: Sequence[str], look: _Look) -> None:
-        """Registers the callback `look`, which gets the id and partition count of these topics every `LOOK_S`."""
+        """Watches the topics `names`: calls `look` with their ids and partition counts every `LOOK_S` seconds."""
         self._readers[look] = names
         if self._watching is None:
             self._watching = asyncio.create_task(self._watch(), name="watch topics")
 
     def remove(self, look: _Look) -> None:
-        """Removes a callback. Without effect if it was not added."""
+        """Unregisters the callback `look`. Does nothing if it is not registered."""
         self._readers.pop(look, None)
         if not self._readers and self._watching is not None:
             self._watching.cancel()
@@ -120,9 +120,9 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
         client._subscription.abort_waiters = aborted
 
     def _refused(self, error: BaseException) -> None:
-        """Called when the brokers reject the member.
+        """Handles the error with which the Kafka brokers reject this member of the consumer group.
 
-        aiokafka would raise the error only in a fetch, which is not called before partitions are assigned.
+        aiokafka itself would raise the error only during a fetch, and a member without partitions does not fetch.
         """
         if isinstance(error, kafka.GroupAuthorizationFailedError) and not self.changed.is_set():
             group = error.args[0] if error.args else "this one"
@@ -134,7 +134,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
             )
 
     def hold(self) -> None:
-        """Pauses newly assigned partitions, so that nothing is fetched before their takeover is complete.
+        """Pauses newly assigned partitions, so that nothing is fetched until they are prepared for reading.
 
         Call it right after the assignment, with no `await` in between.
         """
@@ -218,9 +218,10 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
         self._telling = None
 
     async def leave(self) -> None:
-        """Cancels the running setup of partitions and any running call of the rebalance listener, on closing.
+        """Cancels the work of a rebalance that is still running. Called when the consumer closes.
 
-        The listener is not notified.
+        This cancels the setup of assigned partitions and any running call of the rebalance listener. The listener is
+        not told that the consumer leaves.
         """
         self._leaving = True
         if self._telling is not None:

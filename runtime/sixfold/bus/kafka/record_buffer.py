@@ -47,9 +47,9 @@ class _Batches:
 
 
 class _FetchResults(OrderedDict[Any, Any]):
-    """Replaces the dictionary in which aiokafka's fetcher keeps its responses.
+    """A replacement for the dictionary in which aiokafka keeps its Fetch responses.
 
-    It changes each response so that a consumer gets it in one piece, with the records still encoded.
+    It changes each stored response, so that a consumer gets the whole response at once, with the records still encoded.
     """
 
     def __setitem__(self, partition: Any, result: Any) -> None:
@@ -115,9 +115,9 @@ class RecordBuffer:
     ) -> None:
         """Creates an empty buffer for the fetched records of a consumer.
 
-        While `is_ready` returns False (during a release of partitions), the buffer returns no records. `fetch` waits up
-        to the given seconds for more records, passes them to `add`, and returns whether there were any. `seek` changes
-        the offset of the next fetch.
+        The buffer uses three callbacks. While `is_ready` returns False (the consumer is giving up partitions), the
+        buffer returns no records. `fetch` waits up to the given seconds for more records, passes them to the buffer's
+        method `add`, and returns whether there were any. `seek` changes the offset of the next fetch.
         """
         self._clock = clock
         self._bootstrap = bootstrap
@@ -151,7 +151,7 @@ class RecordBuffer:
         return next((int(each.records.next_fetch_offset) for each in here if each.partition == partition), None)
 
     def pause(self, partitions: Collection[TopicPartition]) -> None:
-        """Holds back the buffered records of these partitions: `fetch` does not return them until `resume`."""
+        """Pauses `partitions`: their records stay in the buffer and are not returned until they are resumed."""
         self._paused.update(partitions)
 
     def resume(self, partitions: Collection[TopicPartition]) -> None:

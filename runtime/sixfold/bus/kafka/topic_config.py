@@ -65,7 +65,7 @@ def spec_of(name: str, partitions: int, replication: int, entries: Mapping[str, 
 
 
 def record_bytes_max(entries: Mapping[str, str]) -> int:
-    """Maximum size of a record (key, value and headers) in the topic."""
+    """Returns the maximum size of a record (key, value and headers) in a topic with the Kafka settings `entries`."""
     return max(1, int(entries.get("max.message.bytes", "1048588")) - RECORD_OVERHEAD_BYTES)
 
 

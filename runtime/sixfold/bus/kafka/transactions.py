@@ -1,11 +1,12 @@
-"""Commits outputs, table rows and offsets on Kafka, in transactions that fence former owners.
+"""Commits outputs, table rows and offsets in Kafka transactions that fence (block) a partition's former owner.
 
 aiokafka does not support KIP-447, so a broker fences a transaction only by its producer, not by the group's generation.
 Therefore, each input partition has its own transactional producer. A new owner opens the same transactional id. This
-aborts open transactions of the previous owner and rejects its later writes. A transaction for several partitions uses
-the producer of the first one, after the others were opened as well. It is fenced when the first partition gets a new
-owner, which may be slightly later than for another partition. So only atomic commits, which need it, include several
-partitions.
+aborts open transactions of the previous owner and rejects its later writes.
+
+A transaction for several partitions opens the producers of all of them, but uses only that of the first partition. So
+it is fenced only when the first partition gets a new owner, which may be slightly later than for another partition. For
+this reason, only commits that must be atomic include several partitions.
 """
 
 from __future__ import annotations
@@ -126,10 +127,10 @@ class Transactions:
     ) -> list[int]:
         """Writes output `records`, table rows (`shares`) and input `offsets` in one Kafka transaction.
 
-        Returns the changelog offset of the last row of each entry of `shares`.
+        Each entry of `shares` has the rows for one changelog partition. Returns the offset of each entry's last row.
 
-        Raises FencedError if another member has opened the partition. Raises BusUnavailableError after a timeout;
-        whether the transaction was committed is then known after the partition was opened again.
+        Raises FencedError if another member has taken over the partition. Raises BusUnavailableError after a timeout.
+        In that case, open the partition again (method `open`) to learn whether the transaction was committed.
         """
         async with self._producer_of(partitions) as producer:
             return await self._transact(producer, records, shares, offsets, notes, now_ms)
@@ -137,8 +138,9 @@ class Transactions:
     async def probe(self, partition: TopicPartition, logs: Sequence[TopicPartition], now_ms: int) -> list[int]:
         """Returns, for each changelog partition in `logs`, an offset that is above all its committed rows.
 
-        It writes a record to each and aborts the transaction, so no reader sees the record. Only the true leader of a
-        partition can store it, so the offset is never outdated. Raises FencedError and BusUnavailableError.
+        Writes a record to each of these partitions and aborts the transaction, so no reader sees the records. Only the
+        current leader of a partition can store a record, so the offset is never outdated. Raises FencedError and
+        BusUnavailableError.
         """
         async with self._producer_of([partition]) as producer:
             await producer.begin_transaction()
@@ -343,7 +345,7 @@ class CommitCoordinator:
     async def _read_committed(
         self, client: Any, partitions: Collection[TopicPartition]
     ) -> tuple[dict[TopicPartition, int], list[TopicPartition]]:
-        """Committed offsets, and the partitions whose offset was committed in a transaction."""
+        """Returns the committed offsets of `partitions`, and the partitions whose last commit was a transaction."""
         async with asyncio.timeout(self._shared.settings.request_timeout_s):
             found = await client._coordinator.fetch_committed_offsets(
                 [kafka_partition(partition) for partition in partitions]
@@ -363,9 +365,10 @@ class CommitCoordinator:
         *,
         atomic: bool,
     ) -> None:
-        """Publishes `records`, stores `state`, and commits `offsets` with their `notes`. Implements `Consumer.commit`.
+        """Implements `Consumer.commit`: publishes `records`, stores `state`, and commits `offsets`.
 
-        Raises FencedError if the partitions were reassigned meanwhile, even to the same member.
+        `notes` has a text for each partition, which is committed with its offset. Raises FencedError if the partitions
+        were reassigned meanwhile, even to the same member.
         """
         validation.settle(state, offsets, notes)
         takeover = self._takeovers
@@ -394,8 +397,8 @@ class CommitCoordinator:
     def _check_current(self, partitions: Collection[TopicPartition], takeover: int | None = None) -> None:
         """Raises FencedError if this member may no longer commit for `partitions`.
 
-        That is the case if they were revoked, or another member changed their state. It is also the case if partitions
-        were assigned again in the meantime: `takeover` is the number of assignments that the caller saw earlier.
+        That is the case if the partitions were revoked, another member changed their state, or they were assigned
+        again. To detect the last case, pass the number of assignments that the caller saw earlier as `takeover`.
         """
         self._check_owned(partitions)
         if partitions and takeover not in (None, self._takeovers):

@@ -1,1 +1,1 @@
-"""AWS's protocols on one port: parses, validates and answers requests by botocore's service models."""
+"""Serves AWS's API protocols on one port. Uses botocore's service models to parse, validate and answer requests."""

@@ -65,7 +65,7 @@ class Codec(Protocol):
         ...
 
     def parameters(self, operation: OperationModel, content: Any) -> dict[str, Any]:
-        """Parses the parameters. Raises AwsError."""
+        """Parses the parameters of `operation` from a request's `content`. Raises AwsError if they are invalid."""
         ...
 
     def answer(self, operation: OperationModel, result: Mapping[str, Any], request_id: str) -> bytes:

@@ -260,7 +260,10 @@ def _query_value(shape: Shape, branch: _Branch) -> Any:
 
 
 def text(shape: Shape, given: str, *, code: str = "MalformedInput") -> Any:
-    """Converts the text `given` to the type that `shape` declares in the API model. Raises AwsError with `code`."""
+    """Converts the text of a request parameter, `given`, to the type that `shape` declares in the API model.
+
+    If the text is invalid, raises AwsError with the error code `code`.
+    """
     try:
         if shape.type_name == "boolean":
             return {"true": True, "false": False}[given]

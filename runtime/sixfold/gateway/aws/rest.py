@@ -1,7 +1,8 @@
-"""AWS services with REST paths and JSON bodies, such as Lambda: one route per operation of the model.
+"""Serves AWS APIs that have REST paths and JSON bodies, such as Lambda's, with one HTTP route per operation.
 
-The model defines where each member is in a request and a response: path, query, header, status, whole body, or JSON
-body. Outside of the body, text, numbers and booleans are supported, which is sufficient for Lambda.
+botocore's model of the API says where each field of a request or a response is: in the path, the query, a header, the
+status, the JSON body, or as the whole body. Fields outside of the body can be text, numbers or booleans, which is
+sufficient for Lambda.
 
 Source: Smithy's restJson1 protocol.
 """
@@ -29,9 +30,9 @@ JSON = "application/json"
 def routes(service: Service, *, body_bytes_max: int, invalid: str, own: str = "") -> list[Route]:
     """Creates one HTTP route for each operation of an AWS REST service. Only operators may call them.
 
-    `invalid` is the error code for parameters that violate botocore's model of the service. `own` is the prefix of this
-    system's ARNs. It is removed from text parameters before they are checked and handled, because the model accepts
-    only ARNs with AWS's regions.
+    The argument `invalid` is the error code for request parameters that violate botocore's model of the service. The
+    argument `own` is the prefix of this system's ARNs. This prefix is removed from text parameters before they are
+    checked and handled, because the model accepts only ARNs with AWS's regions.
     """
     model = models.service(service.name)
     return [

@@ -109,18 +109,21 @@ class Services:
     """Finds the AWS service and the operation that a request to the gateway names."""
 
     def __init__(self, names: Iterable[str], addresses: Mapping[Address, str] | None = None) -> None:
-        """Loads botocore's models of the services `names` now. Those in `addresses` are loaded at first use."""
+        """Loads botocore's models of the AWS services listed in `names`.
+
+        `addresses` names further services, whose models are loaded at first use.
+        """
         self._names = {**{address_of(service(name)): name for name in names}, **(addresses or {})}
         self._operations: dict[tuple[Address, str], OperationModel] = {}
         """Cached operations."""
 
     def find(self, address: Address) -> ServiceModel | None:
-        """The service with this address, or None."""
+        """Returns the AWS service that a request names by `address` (protocol, and API version or prefix), or None."""
         name = self._names.get(address)
         return None if name is None else service(name)
 
     def operation(self, address: Address, name: str) -> OperationModel | None:
-        """The operation with this address and name, or None."""
+        """Returns botocore's model of the operation `name` of the AWS service at `address`; None if it is unknown."""
         found = self._operations.get((address, name))
         if found is None:
             model = self.find(address)

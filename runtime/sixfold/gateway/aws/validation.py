@@ -28,7 +28,7 @@ PATTERN_S_MAX = 1.0
 
 
 class Violation(NamedTuple):
-    """A member that violates a constraint. As a text, it has AWS's wording."""
+    """A request parameter that violates a constraint of the API model. `str()` returns AWS's error message for it."""
 
     path: str
     constraint: str

@@ -88,7 +88,7 @@ class Remote:
             raise errors.SixfoldError(f"{self._http.base_url} answers, but is no gateway; check --url") from None
 
     async def route(self, method: str, path: str, body: Json | None = None, **query: str) -> httpx.Response:
-        """Calls a route below `/git/<name>/`. Raises RefusedError."""
+        """Sends an HTTP request to the gateway at `/git/<repository>/<path>`. Raises RefusedError."""
         where = quote(f"/git/{self.named()}/{path}") + (f"?{urlencode(query, quote_via=quote)}" if query else "")
         return await self._send(self._http.build_request(method, where, content=_encoded(body) if body else None))
 
@@ -168,7 +168,7 @@ def _tls(url: str) -> ssl.SSLContext:
 
 
 def local_git(*arguments: str) -> str:
-    """Returns the output of the user's git in the current folder; empty if it fails."""
+    """Runs `git` with `arguments` in the current folder. Returns its output, or an empty string if it fails."""
     try:
         done = subprocess.run(["git", *arguments], capture_output=True, check=False, timeout=_TIMEOUT_S)
     except (OSError, subprocess.TimeoutExpired):

@@ -42,7 +42,10 @@ _RECORD_OVERHEAD_BYTES = 100
 
 @dataclasses.dataclass
 class _Read:
-    """The records that one part of an export has read from one partition: the offsets from `first` to before `next`."""
+    """The records that an export has read from one range of a partition's offsets.
+
+    The range begins at the field `first` and ends before the field `next`.
+    """
 
     first: int
     next: int
@@ -64,7 +67,10 @@ class _DivergedError(Exception):
 
 
 class KafkaExporter:
-    """Implements `changes.Exporter`. Tables are exported as the topics of their changelogs."""
+    """Exports a Kafka cluster for a backup. Implements the interface `changes.Exporter`.
+
+    A state table is exported as its changelog topic.
+    """
 
     def __init__(self, bus: KafkaBus, without: Sequence[str]) -> None:
         self._shared = bus._shared()

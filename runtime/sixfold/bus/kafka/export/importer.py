@@ -113,7 +113,7 @@ class KafkaImporter:
                 await bus.alter_topic(spec)
 
     async def _create_topics(self, bus: KafkaBus, shared: Shared) -> dict[str, TopicSpec]:
-        """Creates the topics without retention and compaction. Returns their final settings."""
+        """Creates the topics, with retention and compaction turned off. Returns their settings for after the import."""
         brokers = len((await shared.admin.call("listing brokers", lambda client: client.describe_cluster()))["brokers"])
         specs = {
             topic.spec.name: msgspec.structs.replace(topic.spec, replication=min(topic.spec.replication or 1, brokers))
@@ -260,7 +260,7 @@ class _Producers:
 
 
 class _PartitionWriter:
-    """Writes one empty partition. Its methods raise BusError, TimeoutError and aiokafka's errors."""
+    """Imports records into an empty Kafka partition. Its methods raise BusError, TimeoutError and aiokafka's errors."""
 
     def __init__(
         self, shared: Shared, producers: _Producers, place: TopicPartition, progress: Callable[[str], None]
@@ -274,7 +274,10 @@ class _PartitionWriter:
         """Number of fillers in the open transaction; None if there is none."""
 
     async def write(self, records: Iterable[_Numbered], start: int, end: int) -> None:
-        """Writes `records` at their offsets. The partition then starts at `start` and ends at `end` or later."""
+        """Writes `records` to the partition, each at its original offset.
+
+        Afterwards, the partition's first offset is `start`, and its end offset is at least `end`.
+        """
         while self._next < start:
             await self._fill(min(start, self._next + FILLERS_MAX), 0, aborts=True)
             await self._delete_all()
@@ -291,7 +294,10 @@ class _PartitionWriter:
         return asyncio.timeout(self._shared.settings.leader_timeout_s)
 
     def _advance(self, first: int, count: int) -> None:
-        """Records that the broker has assigned `count` offsets from `first` on. Raises BusError for other offsets."""
+        """Notes that the broker has stored `count` records, starting at the offset `first`.
+
+        Raises BusError if `first` is not the next offset that the import expects.
+        """
         if first != self._next:
             raise BusError(
                 f"{self._place.topic}:{self._place.partition}: expected the offset {self._next}, found {first}; stop "
@@ -308,9 +314,10 @@ class _PartitionWriter:
         self._advance(positions[-1].offset - len(run) + 1, len(run))
 
     async def _fill(self, until: int, stamp_ms: int, *, aborts: bool) -> None:
-        """Fills a gap in the offsets, up to before `until`, with empty records in a transaction that will be aborted.
+        """Fills a gap in the offsets, up to `until` (exclusive), with empty records that consumers will skip.
 
-        With `aborts`, the transaction is aborted now, and its abort marker takes the last offset of the gap.
+        They are written in a transaction that will be aborted. If `aborts` is true, the abort happens now, and its
+        marker takes the last offset of the gap.
         """
         while (count := until - self._next) > 0:
             sender = await self._producers.get(transactional=True)

@@ -82,8 +82,8 @@ def source(partition: TopicPartition, topic_id: bytes) -> TopicPartition:
 def shares(group: str, state: State, offsets: Mapping[TopicPartition, int]) -> list[Share]:
     """Splits the state rows of a commit by table and partition. Returns one `Share` for each changelog partition.
 
-    `offsets` has the offsets of the input partitions. Its topic names must include the topic id (see `source`). Raises
-    UsageError for an invalid table name.
+    `offsets` has the offsets of the input partitions. The topic names in `offsets` must include the topic id, which the
+    function `source` adds. Raises UsageError for an invalid table name.
     """
     headers: dict[int, list[Header]] = {}
     for partition, offset in offsets.items():

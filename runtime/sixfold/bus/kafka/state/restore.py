@@ -62,7 +62,7 @@ class RestoreProgress:
         self._begun_s = self._told_s = clock.monotonic()
 
     def took(self, rows: int) -> None:
-        """Counts `rows` more restored rows. Logs the progress at most every `TOLD_AFTER_S`."""
+        """Adds `rows` to the number of restored rows. Logs the progress at most once in `TOLD_AFTER_S` seconds."""
         self.rows += rows
         if self._clock.monotonic() - self._told_s >= TOLD_AFTER_S:
             self._told_s = self._clock.monotonic()
@@ -115,8 +115,8 @@ class Restorer:
     ) -> dict[TopicPartition, RestoreRange]:
         """Returns, for each changelog partition in `logs`, the offsets that its local replica has not read yet.
 
-        Empties replicas that must be rebuilt. `written` has offsets that are known to exist. The call waits until the
-        brokers report end offsets above them.
+        Empties replicas that must be rebuilt. `written` maps partitions to an offset that is known to exist. The call
+        waits until the brokers report a higher end offset for each of these partitions.
         """
         if not logs:
             return {}
@@ -234,7 +234,7 @@ class Standby:
         self._following = asyncio.create_task(self._follow(frozenset(owned)), name=f"{self._group} standby")
 
     async def stop(self) -> None:
-        """Stops the updates. Afterwards, no replica is written any more. May be called repeatedly."""
+        """Stops updating the standby replicas of the state tables, and waits for the end. May be called repeatedly."""
         if self._following is not None:
             if not self._following.cancelling():
                 self._following.cancel()

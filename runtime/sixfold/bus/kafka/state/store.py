@@ -37,9 +37,9 @@ _LENGTHS = struct.Struct(">II")
 
 
 class Rows:
-    """The rows of all replicas in one LMDB database.
+    """The rows of all local replicas of state tables, in one LMDB database.
 
-    The argument `copy` of the methods is the prefix that identifies the replica. It always has the same length.
+    Methods take a parameter `copy`: the key prefix that identifies one replica. All prefixes have the same length.
     """
 
     def __init__(self, database: Any, copy_bytes: int) -> None:
@@ -90,7 +90,10 @@ class Rows:
                 transaction.delete(at, db=self._database)
 
     def page(self, transaction: Any, copy: bytes, after: bytes | None, count: int) -> list[tuple[bytes, bytes]]:
-        """Up to `count` rows with keys above `after`, sorted by key."""
+        """Returns up to `count` rows of a table replica, sorted by key. Only keys greater than `after` are included.
+
+        `copy` is the key prefix that identifies the replica.
+        """
         found: list[tuple[bytes, bytes]] = []
         with self.cursor(transaction) as cursor:
             for at, value in self._entries(cursor, copy, (after or b"")[:BEGINNING]):
@@ -104,7 +107,7 @@ class Rows:
         return found[:count]
 
     def delete(self, transaction: Any, copy: bytes, count: int) -> bool:
-        """Deletes about `count` rows of a replica. Returns whether there may be more."""
+        """Deletes about `count` rows of the replica with the key prefix `copy`. Returns whether more may remain."""
         with self.cursor(transaction) as cursor:
             for _ in range(count):
                 if not cursor.set_range(copy) or not cursor.key().startswith(copy):
@@ -127,10 +130,10 @@ class Rows:
 
 
 def _unpacked(entry: bytes) -> dict[bytes, bytes]:
-    """Decodes the LMDB value that holds all rows whose long keys begin with the same bytes.
+    """Decodes an LMDB value that holds several table rows, whose long keys begin with the same prefix.
 
-    For each row, it has two lengths of four bytes, the rest of the key, and the value. Returns the values by the rest
-    of their keys.
+    Each row is stored as two lengths of four bytes, the key's suffix (the part after the prefix), and the row's value.
+    Returns a dict from suffix to value.
     """
     found, at = dict[bytes, bytes](), 0
     while at < len(entry):
@@ -154,7 +157,10 @@ class LmdbFile:
     """The LMDB file in which one group member keeps local replicas of state tables. It is locked while it is open."""
 
     def __init__(self, path: Path, lock: FileLock, number_bytes: int, bytes_max: int) -> None:
-        """Opens the LMDB file at `path`. `close` releases `lock`. Raises lmdb.Error if the file is invalid."""
+        """Opens the LMDB file at `path`. Raises lmdb.Error if the file is invalid.
+
+        The method `close` will release `lock`.
+        """
         self._lock = lock
         # `meminit` prevents that reused memory is written to disk. Read-ahead stays enabled, because many rows are
         # neighbours, and after a start they are read from disk.
@@ -294,11 +300,11 @@ class Part:
 
 
 class StateStore:
-    """Keeps one group member's local replicas of state tables in an LMDB file, and buffers writes to them.
+    """Keeps local replicas of state tables in an LMDB file for one member of a consumer group, and buffers writes.
 
-    A call takes microseconds per row, so it needs no separate thread.
+    Its methods take microseconds per row, so they need no separate thread.
 
-    One thread writes. Others may read rows at the same time (`part`, `Part.get`).
+    One thread writes. Other threads may read rows at the same time, with the methods `part` and `Part.get`.
     """
 
     def __init__(self, data_dir: Path, group_prefix: str, clock: clocks.Clock, *, bytes_max: int = BYTES_MAX) -> None:
@@ -340,7 +346,7 @@ class StateStore:
         return Copy(found[_COPY.size :] or None, next_offset, synced_ms)
 
     def drop(self, topic: str, partition: int) -> None:
-        """Discards the replica of a partition. `sweep` deletes its rows."""
+        """Discards the local replica of a partition. The method `sweep` deletes its rows later."""
         with self._writing() as file:
             part = self.part(topic, partition)
             if part.number is not None:
@@ -358,8 +364,8 @@ class StateStore:
     ) -> None:
         """Writes `rows` to the local replica of a changelog partition. The value None deletes a row.
 
-        `copy` tells how far the replica is up to date afterwards. `reflected` has, by input topic, the offset after the
-        last record whose effects are in the rows.
+        `copy` is the replica's position in the changelog after this write. `reflected` maps each input topic to the
+        offset after the last record whose effects are in the rows.
 
         Changes are buffered and written to disk together. Raises BusUnavailableError if the disk rejects them. All
         buffered changes are then lost, and the counter `self.losses` increases.
@@ -380,7 +386,10 @@ class StateStore:
             self._write()
 
     def part(self, topic: str, partition: int) -> Part:
-        """Returns the local replica of a changelog partition, to read rows. It is invalid after a failed disk write."""
+        """Returns the local replica of a changelog partition, from which rows can be read.
+
+        The returned object becomes invalid when a write to the disk fails.
+        """
         with self._failing():
             part = self._parts.get((topic, partition))
             if part is None:
@@ -397,7 +406,10 @@ class StateStore:
             return [] if number is None else self.file.rows.page(self.file.transaction, number, after, count)
 
     def reflected(self, topic: str, partition: int) -> dict[str, int]:
-        """Returns, by input topic, the offset after the last record whose effects are in this partition's replica."""
+        """Returns how far the local replica of a changelog partition has got in each input topic of the function.
+
+        The result maps each input topic to the offset after the last record whose table changes are in the replica.
+        """
         self._write()
         found: dict[str, int] = {}
         with self._failing():
@@ -411,7 +423,7 @@ class StateStore:
         return found
 
     def sweep(self, count: int) -> bool:
-        """Deletes about `count` rows of discarded replicas. Returns whether there may be more."""
+        """Deletes about `count` rows of local table replicas that were discarded. Returns whether more may be left."""
         with self._writing() as file, file.transaction.cursor(db=file.dropped) as dropped:
             if not dropped.first():
                 return False

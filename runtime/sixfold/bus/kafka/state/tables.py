@@ -61,10 +61,10 @@ class Tables:
         self._copies.close()
 
     def part(self, table: str, partition: int) -> store.Part | None:
-        """The replica with the rows of a partition; None if it has none yet.
+        """Returns the local copy of one partition of a state table; None if the partition has no copy yet.
 
-        Valid until the partition is released or the replica is lost. Raises BusUnavailableError if the replica was
-        lost.
+        The result is valid until this consumer gives up the partition or the copy is lost. Raises BusUnavailableError
+        if the copy was lost.
         """
         held = self._readable(table, partition)
         return held.part if held else None
@@ -86,7 +86,10 @@ class Tables:
         return self._held.get((table, partition))
 
     def reflected(self, source: TopicPartition) -> int:
-        """The offset after the last record of the input partition `source` whose effects are in the tables; else 0."""
+        """Returns the offset up to which the input partition `source` has been applied to the tables; 0 if unknown.
+
+        This is the offset after the last applied record.
+        """
         return self._reflected.get(source, 0)
 
     def has(self, table: str, log: TopicPartition) -> bool:
@@ -94,7 +97,7 @@ class Tables:
         return (table, log.partition) in self._held
 
     def holds(self, shares: Iterable[changelog.Share]) -> bool:
-        """Whether the local replicas are restored for all changelog partitions that the writes `shares` go to."""
+        """Whether this consumer has a restored local copy of every table partition that is written to in `shares`."""
         return all(self.has(share.table, share.log) for share in shares)
 
     def stored(
@@ -102,9 +105,10 @@ class Tables:
     ) -> None:
         """Writes the rows of a committed transaction to the local replicas of the tables.
 
-        Each entry of `shares` has the rows for one changelog partition, and `lasts` has the changelog offset of its
-        last row. `offsets` has the offsets of the input partitions, named as by `changelog.source`. Raises
-        BusUnavailableError if a replica cannot store the rows; then all replicas must be restored.
+        Each entry of `shares` has the rows for one changelog partition. `lasts` has the changelog offset of each
+        entry's last row. `offsets` has the offsets of the input partitions; its keys come from the function
+        `changelog.source`. Raises BusUnavailableError if a replica cannot store the rows; then all replicas must be
+        restored.
         """
         for share, last in zip(shares, lasts, strict=True):
             number = share.log.partition
@@ -178,8 +182,8 @@ class Tables:
     async def restore(self, logs: Logs, written: Mapping[TopicPartition, int]) -> int:
         """Reads the changelog partitions `logs` to their ends, into the local tables. Returns the number of rows read.
 
-        `written` has an offset for each partition that is known to exist. The call first waits until the broker's end
-        offset is above it.
+        `written` maps partitions to offsets that are known to exist. Reading starts only when the broker reports end
+        offsets above these offsets.
         """
         spans = await self.restorer.spans(logs, written)
         watch = RestoreProgress(self._clock, self._group)
