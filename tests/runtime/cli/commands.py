@@ -61,6 +61,7 @@ class Sixfold:
         self.app = data_dir.parent / "orders.py"
         self.app.write_text(ORDERS)
         self.started: list[subprocess.Popen[str]] = []
+        _log_to_standard_error()  # a logger keeps the output that it was bound with
 
     def rewrite(self, text: str) -> None:
         """Replace the application, also for the next command in this process."""
@@ -77,8 +78,7 @@ class Sixfold:
 
     def run(self, *words: str, text: str = "") -> subprocess.CompletedProcess[str]:
         """Run a command in this process, because a new process costs a second."""
-        if not structlog.is_configured():  # otherwise what runs beside the command logs to its standard output
-            logs.to_terminal(level=logging.WARNING, everything=False)
+        _log_to_standard_error()
         out, problems = io.StringIO(), io.StringIO()
         standard_input = io.TextIOWrapper(io.BytesIO(text.encode()))
         with (
@@ -142,6 +142,12 @@ class Sixfold:
         for process in self.started:
             with process:
                 process.kill()
+
+
+def _log_to_standard_error() -> None:
+    """Otherwise what runs beside a command logs to that command's standard output."""
+    if not structlog.is_configured():
+        logs.to_terminal(level=logging.WARNING, everything=False)
 
 
 def until(process: subprocess.Popen[str], words: str) -> str:
