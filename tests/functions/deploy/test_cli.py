@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import json
+import re
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
+from rich.console import Console
 from tests.functions.deploy.local_system import System, hooks, pid_in, written
 from tests.runtime.cli.commands import Sixfold, running
 from tests.support.checkout import Checkout
@@ -17,6 +20,7 @@ from tests.support.waiting import eventually
 from sixfold.files import credentials
 from sixfold_events.types.deploy import DeploymentFinished
 from sixfold_functions.deploy import catalog, registration
+from sixfold_functions.deploy.cli import main
 from sixfold_functions.deploy.signed_command import Command
 from sixfold_functions.git.client import GitRepositories
 
@@ -200,3 +204,23 @@ async def test_an_operator_registers_an_instance_and_moves_it_to_another_fleet(s
     assert credentials.token(registration.local_credential(system.data_dir, "m-1")) == token
     instance = (await catalog.read(system.process)).all("instance")["m-1"]
     assert (instance["fleet"], catalog.tag_of(instance, "Zone")) == ("payroll", "a")
+
+
+async def test_the_live_table_shows_each_instance_with_its_lifecycle_event_and_a_failed_scripts_output(
+    system: System,
+) -> None:
+    for name in ("l-1", "l-2"):
+        await system.start_agent(name, "live")
+    await system.request("live", hooks(AfterInstall="echo no disk; exit 1"), group="live")
+    begun = await system.state("live")
+    board, frames = main.Board(begun), list[str]()
+
+    def draw(change: main.Change) -> None:
+        board(change)
+        console = Console(width=160, file=io.StringIO(), record=True)
+        console.print(board)
+        frames.append(console.export_text())
+
+    await main.follow_changes(system.process, begun, draw)
+    assert any(re.search(r"l-1 +│ InProgress +│ \S*▸·+ +│ AfterInstall", each) for each in frames)
+    assert re.search(r"l-1 +│ Failed .*✗.*\[stdout\]no disk.*l-2 +│ Skipped", frames[-1], re.DOTALL)

@@ -46,6 +46,15 @@ async def test_a_key_pair_comes_with_its_private_half_encrypted(system: System, 
     assert opened["Plaintext"] == pair["PrivateKeyPlaintext"]
 
 
+async def test_a_mac_is_valid_only_for_its_message(system: System) -> None:
+    kms = await operator(system)
+    key = await kms("create_key", KeySpec="HMAC_384", KeyUsage="GENERATE_VERIFY_MAC")
+    named = {"KeyId": key["KeyMetadata"]["KeyId"], "MacAlgorithm": "HMAC_SHA_384"}
+    mac = (await kms("generate_mac", **named, Message=b"pay 5"))["Mac"]
+    assert (await kms("verify_mac", **named, Message=b"pay 5", Mac=mac))["MacValid"]
+    assert (await kms.refused("verify_mac", **named, Message=b"pay 6", Mac=mac))[0] == "KMSInvalidMacException"
+
+
 async def test_imported_material_ends_at_its_time_and_is_in_no_topic(system: System) -> None:
     kms, material, algorithm = await operator(system), os.urandom(32), "RSA_AES_KEY_WRAP_SHA_256"
     key = {"KeyId": (await kms("create_key", Origin="EXTERNAL"))["KeyMetadata"]["KeyId"]}
