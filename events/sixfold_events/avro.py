@@ -249,7 +249,10 @@ def _without_none(hint: Any) -> Any:
 
 
 def _part_of(hint: Any, name: str = "") -> Any:
-    """The type hint of the items of a list, tuple or dict, or of the field `name` of a Struct. None for other types."""
+    """Returns the type hint of a part of the type `hint`, or None if it has no parts.
+
+    For a list or tuple, the part is an item. For a dict, it is a value. For a Struct, it is the field `name`.
+    """
     hint = _without_none(hint)
     origin, args = typing.get_origin(hint), typing.get_args(hint)
     if origin is typing.Annotated:

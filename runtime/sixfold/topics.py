@@ -112,8 +112,8 @@ def _derived(spec: TopicSpec, there: TopicSpec | None) -> TopicSpec:
     """Returns the settings that a retry or dead-letter topic should have.
 
     `there` is the topic's current settings, or None for a new topic. A new topic gets `spec`. An existing topic keeps
-    its settings, but if its name has a suffix such as `.retry` or `.dlq`, its maximum record size is raised to that of
-    `spec`.
+    its settings, but its maximum record size is raised to that of `spec`. A topic that the user named in `on_failure`
+    may belong to others, so it is not changed unless it has a suffix such as `.dlq`.
     """
     if there is None or not spec.name.endswith(DERIVED):
         return there or spec  # the topic in `on_failure` may belong to others

@@ -198,7 +198,7 @@ class Member:
             self.update(role=role)
 
     async def switch_over(self) -> None:
-        """Waits for a request to make a replica the primary."""
+        """Returns when somebody has asked to make a replica the primary. The caller then carries out the switch."""
         await self._until(lambda: self.election.preferred)
 
     async def lead(self, work: Callable[[Recorder], Coroutine[Any, Any, None]]) -> None:

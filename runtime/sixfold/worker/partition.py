@@ -242,9 +242,9 @@ class PartitionState:
         share_bytes_max: int = DEFAULT.settle_bytes_max,
         on_timer: Callable[[], None] = lambda: None,
     ) -> None:
-        """Creates the state that a worker shares among the partitions with the same `number` in its input topics.
+        """Creates the state of one partition number. Partition `number` of every input topic uses this state.
 
-        `share_bytes_max` limits the size of one batch of results to commit. One record's results are never split.
+        `share_bytes_max` limits the bytes of results that are committed together. One record's results are never split.
         `on_timer` is called when a timer was set.
         """
         self.number = number

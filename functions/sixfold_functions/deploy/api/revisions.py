@@ -77,7 +77,7 @@ def location_of(deployment: DeploymentChanged) -> Document:
 def target_of(newest_first: Iterable[DeploymentChanged]) -> Document | None:
     """Returns the revision of a deployment group's newest successful deployment.
 
-    Rollbacks do not count, nor do deployments to instances that joined the group.
+    Rollbacks do not count. Neither do the automatic deployments that bring a new instance up to date.
     """
     good = (each for each in newest_first if each.status == model.SUCCEEDED and not is_repair(each))
     return next(map(location_of, good), None)

@@ -1,7 +1,9 @@
 """Fetches revisions from S3 and GitHub into the system's object store, and validates them.
 
-A revision is fetched once, by the system. Agents download it from the gateway, so they need neither credentials for its
-source nor network access to it. Source for `RevisionLocation`: CodeDeploy API reference.
+A revision is fetched once, by the system. Agents download it from the gateway, so they need neither credentials for S3
+or GitHub nor network access to them.
+
+Source: CodeDeploy API reference, `RevisionLocation`.
 """
 
 from __future__ import annotations

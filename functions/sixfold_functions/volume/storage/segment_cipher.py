@@ -349,7 +349,7 @@ class SegmentCipher:
 
 
 class _AnyAbout(msgspec.Struct):
-    """Only the format version from a segment file's header. It can be decoded from files of any version."""
+    """A segment file's header, reduced to its format version. It can be decoded from files of any version."""
 
     format: int
 
