@@ -85,8 +85,12 @@ async def test_a_lowered_limit_can_cause_a_partial_write(cluster: buses.Place, k
     records = [NewRecord(topic, b"x", partition=0), NewRecord(topic, bytes(200_000), partition=1)]
     await kafka.publish(records)
     await brokers.configure(cluster.url, topic, {"max.message.bytes": "100000"})
-    with pytest.raises(PartialWriteError, match=topic):
-        await asyncio.wait_for(kafka.publish(records), 30)
+
+    async def is_refused() -> bool:
+        return not await asyncio.wait_for(kafka.publish(records), 30)
+
+    with pytest.raises(PartialWriteError, match=topic):  # a broker applies a setting some time after it confirms it
+        await waiting.eventually(is_refused, "the broker applies the limit")
     with pytest.raises(RecordTooLargeError):
         await kafka.publish(records)
 

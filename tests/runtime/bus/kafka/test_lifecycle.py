@@ -11,6 +11,7 @@ from typing import Any, cast
 from unittest import mock
 
 import pytest
+from tests.support import waiting
 
 from sixfold import clock as clocks
 from sixfold.bus.base import FencedError, Record, TopicPartition
@@ -141,9 +142,11 @@ class Member:
         self.committed: list[dict[TopicPartition, int]] = []
         self.fetched: list[Portion] = []
         self.is_ready = True
+        self.asked = threading.Event()
 
     async def fetch_portions(self, wait_s: float) -> list[Portion]:
         portions, self.fetched = self.fetched, []
+        self.asked.set()
         return portions
 
     async def commit(self, *, offsets: dict[TopicPartition, int]) -> None:
@@ -185,7 +188,7 @@ async def test_records_that_arrive_while_a_fetch_is_cancelled_are_returned_by_th
     inner.fetched = [Portion(ORDERS, iter([record]), inner.owned)]
     fetching = asyncio.create_task(consumer.fetch(wait_s=5))
     await asyncio.sleep(0)
-    asyncio.run_coroutine_threadsafe(asyncio.sleep(0.01), consumer._thread._loop).result()  # blocks this event loop
+    assert inner.asked.wait(waiting.DEADLINE_S)  # blocks this event loop, so the fetch cannot return yet
     fetching.cancel()
     with pytest.raises(asyncio.CancelledError):
         await fetching
