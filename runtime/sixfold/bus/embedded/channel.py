@@ -453,6 +453,9 @@ class EmbeddedChannel:
                 size = validation.size_bytes(record.key, record.value, record.headers)
             newest, largest = max(newest, stamp), max(largest, size)
         if largest > topic.spec.record_bytes_max:
+            await self._log.refresh()  # its limit may have been raised meanwhile
+            if await self._log.topic(topic.spec.name) != topic:
+                return await self._packed(records, partitions)
             raise validation.too_large(topic.spec, largest)
         batch = protocol.Batch(0, len(encoded), newest, largest, record_batch.payload(encoded))
         return protocol.Forward(partitions=places, batch=batch)

@@ -254,6 +254,8 @@ class Outbox:
         topic = self._admin.known(record.topic) or await self._admin.find(record.topic)
         size = validation.size_bytes(record.key, record.value, record.headers)
         if size > topic.record_bytes_max:
+            topic = await self._admin.again(record.topic)  # its limit may have been raised meanwhile
+        if size > topic.record_bytes_max:
             raise RecordTooLargeError(
                 f"a record for topic {record.topic!r} has {size} bytes, the topic allows "
                 f"{topic.record_bytes_max}; make it smaller, or raise the topic's record_bytes_max"

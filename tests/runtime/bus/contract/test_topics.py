@@ -103,21 +103,25 @@ async def test_altering_a_topic_keeps_its_records(bus: Bus, names: naming.Names)
     assert await bus.offsets(TopicPartition(spec.name, 1)) == (0, 1)
 
 
-async def test_a_new_record_bytes_max_applies_soon(place: buses.Place, bus: Bus, names: naming.Names) -> None:
+@pytest.mark.parametrize("by_channel", [False, True])
+async def test_a_new_record_bytes_max_applies_soon(
+    place: buses.Place, bus: Bus, names: naming.Names, *, by_channel: bool
+) -> None:
     topic = await make(bus, names("limit"))
     spec, large = (await bus.topics())[topic], [NewRecord(topic, bytes(1_200_000))]
 
-    async def is_taken(by: Bus) -> bool:
+    async def is_taken() -> bool:
         with contextlib.suppress(RecordTooLargeError):
-            return bool(await by.publish(large))
+            await (channel.store(large, [0]) if by_channel else other.publish(large))
+            return True
         return False
 
-    async with buses.open_bus(place) as other:
-        assert not await is_taken(other)
+    async with buses.open_bus(place) as other, other.channel(TopicPartition(topic, 0)) as channel:
+        assert not await is_taken()
         await bus.alter_topic(msgspec.structs.replace(spec, record_bytes_max=1_500_000))
-        await waiting.eventually(lambda: is_taken(other), "the larger record is taken")
+        await waiting.eventually(is_taken, "the larger record is taken")
         await other.alter_topic(spec)
-        assert not await is_taken(other)
+        assert not await is_taken()
 
 
 async def test_new_partitions_are_found_by_every_bus(place: buses.Place, bus: Bus, names: naming.Names) -> None:
