@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import datetime
+import os
 import stat
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
+from unittest import mock
 
 import pytest
 from tests.runtime.sample_events import Bill, batched
 from tests.support.waiting import deliver, eventually
 
 from sixfold import Context, Event, Function, PermanentError, function
-from sixfold.bus import NewRecord, TopicPartition
+from sixfold.bus import NewRecord, Record, TopicPartition
 from sixfold.devtools import recording, replay
+from sixfold.devtools.dry_run import DryRun
 from sixfold.devtools.shadow import Shadow
 from sixfold.testing import Harness
+from sixfold.worker import retry
 from sixfold_events.type_registry import TypeRegistry
 
 
@@ -151,6 +155,35 @@ async def test_a_recording_with_its_schemas_can_be_written_and_read(tmp_path: Pa
     path.write_bytes(lines[0] + b"{}\n")
     with pytest.raises(recording.CaptureError, match="line 2: not a line of a capture"):
         recording.read(path)
+
+
+async def test_a_recording_that_does_not_fit_on_the_disk_leaves_no_file(tmp_path: Path) -> None:
+    async with Harness(summing()) as harness:
+        found, path = await captured(harness, summing()), tmp_path / "capture.ndjson"
+
+    def on_full_disk(descriptor: int, mode: str) -> IO[Any]:
+        os.close(descriptor)
+        return Path("/dev/full").open(mode)
+
+    with mock.patch("os.fdopen", on_full_disk), pytest.raises(recording.CaptureError, match="No space left"):
+        recording.write(found, path)
+    assert not path.exists()
+
+
+@pytest.mark.parametrize("in_batches", [False, True])
+async def test_a_dry_run_of_a_retried_record_sees_its_attempt(in_batches: bool) -> None:
+    @function(on=Paid)
+    async def count(event: Paid, ctx: Context) -> None:
+        attempts.append(ctx.attempt)
+
+    attempts: list[int] = []
+    async with Harness(count) as harness:
+        await deliver(harness, Paid(who="a", cents=1))
+        [record] = await harness.records("replaying.paid")
+        again = retry.to_retry_record(count, retry.RetriedRecord(record, attempt=3))
+        retried = Record(again.topic, 0, 0, 0, again.key, again.value, again.headers)
+        await DryRun(batched(count) if in_batches else count, harness.process).call([retried])
+    assert attempts == [1, 3]
 
 
 async def compared(harness: Harness, new: Function[..., Any], old: Function[..., Any], *events: Paid) -> Shadow:

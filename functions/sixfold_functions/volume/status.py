@@ -1,4 +1,4 @@
-"""State of a volume for users: its storage nodes, durable LSN, replicas and backups. Free of I/O."""
+"""State of a volume for users: its storage nodes, durable LSN, replicas and backups."""
 
 from __future__ import annotations
 

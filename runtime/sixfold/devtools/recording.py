@@ -194,8 +194,10 @@ def write(capture: Recording, path: Path) -> int:
                         f"the capture exceeds {BYTES_MAX:,} bytes; record fewer records with --count, or later ones"
                     )
             size += file.write(encoder.encode(End(count)) + b"\n")
-    except BaseException:
+    except BaseException as error:
         path.unlink(missing_ok=True)
+        if isinstance(error, OSError):
+            raise CaptureError(f"cannot write {path}: {error.strerror}") from error
         raise
     return size
 
