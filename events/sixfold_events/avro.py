@@ -325,7 +325,7 @@ class Codec:
     def decode_own(self, data: bytes) -> Event:
         """Decodes a record value that was written with the current schema of this event class.
 
-        This is faster than the method `decode`, because no conversion between schemas is needed. Raises DecodeError.
+        For a class with only simple, unencrypted fields, this is faster than the method `decode`. Raises DecodeError.
         """
         if not self._flat or self._encrypted:
             return self.decode(data)

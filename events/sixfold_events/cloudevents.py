@@ -137,7 +137,7 @@ def content_type_of(headers: Iterable[Header]) -> bytes:
 def headers_of(attributes: Attributes, written: Format = "avro") -> list[Header]:
     """Converts CloudEvents attributes to the headers of a record. Omits optional attributes that are empty.
 
-    `written` is the format of the record's value.
+    An empty correlation id is replaced by the event's id. `written` is the format of the record's value.
     """
     event_id = attributes.id.encode()
     headers: list[Header] = [

@@ -129,7 +129,7 @@ class TypeRegistry:
     def frame_of(self, cls: type[Event]) -> avro.SchemaIdPrefix | None:
         """Returns the schema id, assigned by a schema registry, that is written with events of the class `cls`.
 
-        Returns None if no id was set with the method `use_frame`. Such events carry the schema's fingerprint instead.
+        Returns None if no id was set with the method `use_frame`. Avro events then carry the schema's fingerprint.
         """
         return self._frames.get(cls)
 

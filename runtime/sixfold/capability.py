@@ -333,8 +333,8 @@ class Catalog:
     def topics_on(self, existing: Mapping[str, TopicSpec]) -> tuple[TopicSpec, ...]:
         """Returns the topics of all capabilities and functions, for a bus that already has the topics `existing`.
 
-        An existing topic keeps its settings, unless a capability declares them. If a function's topic patterns match
-        existing topics, the function's retry and dead-letter topics are made large enough for their records.
+        An existing topic keeps its settings, unless a capability declares non-default ones. A function's retry and
+        dead-letter topics are made large enough for its input topics, including those that match its patterns.
         """
         events = (cls for each in self.capabilities for cls in events_of(each))
         required = topics.required_topics(self.functions.values(), self.topic_settings, existing, events)

@@ -292,7 +292,7 @@ class Context:
         return state
 
     def continue_trace(self, traceparent: str) -> None:
-        """Adds events emitted from now on to the trace that `traceparent` names, not to the handled record's trace."""
+        """Adds all emitted events to the trace that `traceparent` names, not to the handled record's trace."""
         self._attributes = msgspec.structs.replace(self.attributes, traceparent=traceparent)
 
     def _record(

@@ -250,6 +250,6 @@ def encode(
 
 
 def size_of(record: NewRecord) -> int:
-    """Returns an estimate of the record's size in bytes, with key and headers. The estimate is never too low."""
+    """Estimates the record's size in bytes, with key and headers. It is never too low if header names are ASCII."""
     headers = sum(len(name) + len(value or b"") + _HEADER_OVERHEAD_BYTES for name, value in record.headers)
     return len(record.value or b"") + len(record.key or b"") + headers + _OVERHEAD_BYTES

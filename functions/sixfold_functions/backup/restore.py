@@ -183,7 +183,7 @@ def _changes(backup: Backup, point: Point, progress: Progress, first: int = 0) -
 def _changes_to_restore(backup: Backup, plan: Plan, progress: Progress) -> Iterator[Change]:
     """Returns the changes to files and topics that restore the system to the point in time that `plan` names.
 
-    KMS keys are an exception: the result always has the newest keys in the backup. Adds warnings to `plan`.
+    KMS keys are an exception: the result has the newest keys, unless the backup is damaged. Adds warnings to `plan`.
     """
     point, newest = plan.point, backup.newest
     later = keys.LaterKeys(replaces=point.base != newest.base)

@@ -146,7 +146,7 @@ def _with_deleter(move: reflog.Move, deletion: Deletion | None) -> reflog.Move:
 def _read_log(path: Path, known: reflog.Known) -> tuple[str | None, list[reflog.Line]]:
     """Reads the lines of a reflog that are not yet published as events. `known` says how far it was published.
 
-    Returns the ref's last published commit id, and the new lines. The id is None if the reflog file has been replaced.
+    Returns the ref's last published commit id, and the new lines. The id is None if the reflog is missing or replaced.
     """
     start = max(0, known.log_bytes - LOOK_BACK_BYTES)
     try:

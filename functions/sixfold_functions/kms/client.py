@@ -215,8 +215,8 @@ class KmsClient:
     async def create_key(self, *, alias: str = "", description: str = "") -> str:
         """Creates a key, with an alias if `alias` is given. Returns the key's ARN. Raises KmsError or NoAnswerError.
 
-        As in AWS KMS, the key and the alias are created by two operations. If the second fails, the new key exists
-        without an alias, and the error message contains the key's ARN.
+        As in AWS KMS, the key and the alias are created by two operations. If KMS rejects the second, the new key
+        exists without an alias, and the message of the KmsError contains the key's ARN.
         """
         arn = (await self._ask(self._signed("CreateKey", {"Description": description}))).key_id
         if not alias:

@@ -47,7 +47,10 @@ class DatabaseStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def servers_of(process: Process, database: DatabaseDefined) -> list[DatabaseServerReported]:
-    """Returns the last report of each server of `database`. A replaced primary is given the role `stopped`."""
+    """Returns the last report of each server of `database`.
+
+    A server without a recent report is given the role `silent`. A replaced primary is given the role `stopped`.
+    """
     reports, now_ms = await topics.last_reports(process, database.name), clocks.now_ms(process.clock)
     recent = {name: each for name, each in reports.items() if now_ms - each.at_ms <= SILENT_MS}
     epoch = max((each.epoch for each in recent.values()), default=0)

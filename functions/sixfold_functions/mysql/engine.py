@@ -338,7 +338,7 @@ class Engine:
         await self.admin.execute("STOP SLAVE", "RESET SLAVE ALL")
 
     async def _unblock(self) -> None:
-        """Closes all client connections if replication waits for a lock. A client could hold that lock forever."""
+        """Closes all clients but the operator if replication waits for a lock. A client could hold the lock forever."""
         sessions = await self.admin.query("SELECT id, user, state FROM information_schema.processlist")
         is_blocked = any(each["user"] == "system user" and each["state"].endswith(" lock") for each in sessions)
         if is_blocked or await self.admin.query("SELECT 1 FROM information_schema.innodb_lock_waits LIMIT 1"):

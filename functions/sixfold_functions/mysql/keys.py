@@ -125,9 +125,9 @@ def memory_file(content: bytes) -> Iterator[int]:
 
 
 def provider(process: Process, origin: str) -> volumes.KeyProvider:
-    """Returns the object that gets a database's data key from KMS. `origin` is the name of the database.
+    """Returns the object that gets a database's data key from KMS, with the same IAM role as volumes use.
 
-    The object calls KMS with the same IAM role as volumes do.
+    `origin` names the database for which the key was made. A restored or cloned database keeps its source's `origin`.
     """
     settings = volumes.key_settings(process.options, os.environ)
     return volumes.KeyProvider(process, settings, label=f"database {origin}", context={"database": origin})

@@ -421,8 +421,8 @@ class Protector:
     async def _record(self, recorder: Recorder) -> None:
         """Stores the external server's binlog in the volume, and reconnects after each error.
 
-        This task is never cancelled while this process is the volume's writer, because a cancelled append could still
-        become durable.
+        This task is cancelled only when this process stops being the volume's writer, because a cancelled append could
+        still become durable.
         """
         while True:
             try:

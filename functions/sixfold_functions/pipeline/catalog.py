@@ -21,7 +21,7 @@ from sixfold_functions.pipeline.model import GIT_PROVIDERS, Action, Declaration
 def arn_of(name: str) -> str:
     """Returns the ARN that policies use for `name`, which is a pipeline's name or `<pipeline>/<stage>/<action>`.
 
-    The ARN has the system's own region.
+    `name` may also be `actiontype:KEY` or `webhook:NAME`. The ARN has the system's own region.
     """
     return f"arn:aws:codepipeline:{account.REGION}:{account.ACCOUNT}:{name}"
 

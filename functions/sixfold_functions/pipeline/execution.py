@@ -457,7 +457,7 @@ _STEPS: Mapping[Phase, Callable[[Machine, Execution], Cause | None]] = {
 def discard(execution: Execution, mode: str) -> None:
     """Discards the results of the actions and rules in the current stage, so that a retry runs them again.
 
-    The mode `ALL_ACTIONS` discards all results. Other modes keep the successful ones.
+    The mode `ALL_ACTIONS` discards all results. Other modes keep the successful ones, except those of on-failure rules.
     """
     name = execution.stage.name
     for run in execution.runs:

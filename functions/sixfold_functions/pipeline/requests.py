@@ -244,6 +244,7 @@ def _in_stage(machine: Machine, request: PipelineSignalled) -> Execution | None:
     """Returns the pipeline execution that `request` names, if it is in the requested stage or has ended there.
 
     Otherwise returns None. Also returns None if the pipeline has changed or a newer execution has superseded this one.
+    Raises RefusalError if the stage does not exist.
     """
     execution = machine.executions.get(request.execution)
     _check_stage(request, execution.declaration if execution else _declared(machine))

@@ -513,7 +513,7 @@ def with_variables_filled(text: str, context: Context) -> str | None:
 def condition_in(condition: Condition, context: Context) -> Condition:
     """Returns a copy of `condition` with its policy variables filled in from `context`.
 
-    A value of the condition is removed if it uses a variable that is not set.
+    A value of the condition is removed if it uses a variable that has neither exactly one value nor a default.
     """
     if not takes_variables(condition):
         return condition

@@ -26,7 +26,7 @@ class Part(NamedTuple):
 class Filled(str):
     """A wildcard pattern in which some `*` and `?` are literal characters, not wildcards.
 
-    Matching uses the attribute `parts`. The string itself is only for display.
+    The function `like` uses the attribute `parts`. Operators such as `StringEquals` use the string itself.
     """
 
     parts: tuple[Part, ...]

@@ -6,8 +6,8 @@ secret that the zones share. So a recorded exchange stays unreadable even for so
 no log keeps a domain key (a key that encrypts key material) after it was destroyed. Each zone protects its copy with
 its own seal, such as a key file.
 
-A request says which key set the zone has. The home zone notes this in the file `kms/zones/ZONE`, and changes its key
-set only when all zones have the current one (`kms/epochs.py`). So no zone is more than one change behind.
+A request says which key set the zone has. The home zone notes this in the file `kms/zones/ZONE`. It starts to use a
+new domain key, or destroys an old one, only when all zones have the current key set (`kms/epochs.py`).
 """
 
 from __future__ import annotations
@@ -196,10 +196,10 @@ def _update(data_dir: Path, offered: _Reply) -> bool:
 
 
 def _follows(later: Root, earlier: Root) -> bool:
-    """Returns whether the root key file `later` is the same as the file `earlier`, or a newer version of that file.
+    """Returns whether the key set `later` is the same as the key set `earlier`, or a newer version of it.
 
-    This is true if `later` contains the newest domain key of `earlier`, or if that key was already destroyed in
-    `later`. Domain keys encrypt stored key material.
+    Both must have the same id. In addition, `later` must contain the newest domain key of `earlier`, or must have
+    destroyed that key. Domain keys encrypt stored key material.
     """
     newest, key = max(earlier.domain_keys.items())
     return later.id == earlier.id and (later.domain_keys.get(newest) == key or min(later.epochs) > newest)

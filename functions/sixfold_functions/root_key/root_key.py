@@ -192,7 +192,7 @@ def read_passphrase(path: Path) -> str:
 
 
 def read_line(path: Path, what: str) -> str:
-    """Reads a secret from a file with mode 0600. Raises RootKeyError, whose message calls the secret `what`."""
+    """Reads a secret from a file with mode 0600. Raises RootKeyError. `what` names the secret in read errors."""
     try:
         with root_key_errors():
             private_files.check(path)

@@ -56,6 +56,7 @@ class State:
         """Updates the schema registry's state with an event from the registry's topic.
 
         A change of a subject that already has the same or a newer revision is not applied, but noted as rejected.
+        A repetition of the subject's current event is not rejected.
         """
         if isinstance(event, SchemaRegistered):
             known = self.schemas.get(event.schema_id)

@@ -307,7 +307,7 @@ def write(stream: BinaryIO, message: bytes) -> None:
 
 
 def end_with_parent() -> None:
-    """Makes the kernel kill this process when its parent dies, even while the handler is running."""
+    """On Linux, makes the kernel kill this process when its parent dies, even while the handler is running."""
     if sys.platform == "linux":
         import ctypes
 

@@ -152,10 +152,10 @@ def modules_of(url: str) -> tuple[str, ...]:
 
 
 def keeps_places(url: str) -> bool:
-    """Whether the bus at `url` reserves the partitions of a group member that lost its connection, as Kafka does.
+    """Whether the bus at `url` reserves the partitions of every group member that lost its connection, as Kafka does.
 
     A stable member name is useful only on such a bus. The embedded bus detects the end of a process at once and
-    reassigns the partitions of that process.
+    reassigns the partitions of that process, unless the member has a stable name.
     """
     return url.startswith("kafka:")
 

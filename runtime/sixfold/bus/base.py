@@ -251,7 +251,10 @@ class DiskFullError(BusError):
 
 
 class FencedError(BusError):
-    """Nothing was stored, because a rebalance gave the partition to another member. This is a normal event."""
+    """A rebalance gave the partition to another member. This is a normal event.
+
+    A commit then stores no offsets. With `atomic=False`, its records and state may already be stored.
+    """
 
 
 class TopicConflictError(BusError):

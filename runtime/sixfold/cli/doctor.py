@@ -262,7 +262,7 @@ class _System:
     def topics(self) -> Iterator[Problem]:
         """Yields a problem for each topic that differs from its declaration.
 
-        Also yields one for each function that keeps state by key, if its topics have different numbers of partitions.
+        Also yields one for each user function that keeps state by key, if its topics have different partition counts.
         """
         existing = self._topics
         if existing is None:

@@ -176,7 +176,7 @@ class Recording:
 def write(capture: Recording, path: Path) -> int:
     """Writes the recording `capture` to a new file `path` with mode 0600. Returns the size in bytes.
 
-    Raises CaptureError if the file exists, cannot be written, or would exceed `BYTES_MAX`. No partial file is left.
+    Raises CaptureError if the file exists, cannot be created, or would exceed `BYTES_MAX`. No partial file is left.
     """
     encoder, size, count = msgspec.json.Encoder(), 0, 0
     try:

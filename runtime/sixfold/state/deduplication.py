@@ -53,7 +53,7 @@ class Deduplicator:
     """
 
     def __init__(self, number: int, reader: TableReader, keep_s: float, *, ids_max: int = IDS_MAX) -> None:
-        """Creates a deduplicator that remembers each event for `keep_s` seconds, or until `ids_max` newer ones came."""
+        """Creates a deduplicator that remembers events for `keep_s` seconds, but only about `ids_max` of them."""
         self._number = number
         self._reader = reader
         self._keep_ms = round(keep_s * 1000)

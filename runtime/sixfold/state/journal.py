@@ -94,7 +94,7 @@ class Journal:
         """Records in the journal that a handler call starts to work on `records`. `slot` is the index of its entry.
 
         `records` has pairs: a record, and its partition's number from the method `numbers`. Offsets must ascend within
-        each partition.
+        each partition. Only the first `RUNS_MAX - 1` ranges of consecutive offsets are recorded.
         """
         (first, number), (last, _) = records[0], records[-1]
         if last.offset - first.offset == len(records) - 1 and {each for _, each in records} == {number}:

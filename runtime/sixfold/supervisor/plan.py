@@ -120,7 +120,7 @@ def run_command(settings: Settings, name: str) -> tuple[str, ...]:
 
 
 def apart(functions: Iterable[AnyFunction]) -> list[str]:
-    """Returns the names of those functions that consume topics. Each such function needs its own process."""
+    """Returns the names of those functions that consume topics. If they are the user's, each gets its own process."""
     return [each.name for each in functions if each.topics or each.topic_patterns]
 
 

@@ -164,7 +164,7 @@ LIMIT_WAIT_S = 0.1
 
 
 async def make_room(bus: Bus, function: AnyFunction, names: Collection[str]) -> Mapping[str, TopicSpec]:
-    """Increases the record size limits of the function's dead-letter and retry topics to those of its input topics.
+    """Increases the size limits of the function's dead-letter and retry topics, so that every input record fits.
 
     Only topics in `names` are changed. Missing topics are created. A limit stays as it is if this user may not change
     it. Returns the new settings of all topics.

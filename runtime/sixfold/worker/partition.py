@@ -137,7 +137,7 @@ class OffsetTracker:
 
     @property
     def span(self) -> int:
-        """Number of records whose handling has started, counted from the oldest unfinished record on.
+        """Number of fetched records, counted from the oldest unfinished record on.
 
         After a crash, these records would be delivered again.
         """
@@ -515,9 +515,9 @@ class Partition:
 
     @property
     def gap(self) -> bool:
-        """Whether a record is still unfinished although a later record has been handled.
+        """Whether a record is still unfinished although its handling, or that of a later record, has begun.
 
-        If the worker gave up the partition now, the next worker would handle that later record again.
+        If the worker gave up the partition now, the next worker might repeat records that have begun.
         """
         lowest = self.watermark.lowest
         return lowest is not None and lowest <= self.highest
@@ -525,7 +525,7 @@ class Partition:
     def fills_gap(self, record: Record, attempt: int) -> bool:
         """Whether this worker should still handle `record` while it hands the partition over to another worker.
 
-        True if the handling of a later record has begun: if `record` were left out, the next worker would repeat that
+        True if the handling of a later record has begun: if `record` were left out, the next worker might repeat that
         later record. For a retry (`attempt` above 1) the result is False, and it stays False for this partition.
         """
         if attempt > 1:

@@ -84,9 +84,9 @@ class QueueSet:
     ) -> None:
         """Creates the empty record queues of a function.
 
-        Set `tables` if the function has tables: partitions with the same number then share a queue, because they share
-        table rows. The callback `gather` is called when a queue starts to fill a batch, and the callback `full` when a
-        batch is complete before its time window ends.
+        Set `tables` if the function has tables. With ordering "partition", partitions with the same number then share
+        a queue, because they share table rows. The callback `gather` is called when a queue starts to fill a batch,
+        and the callback `full` when a batch is complete before its time window ends.
         """
         self._ordering = ordering
         self._batch = batch
@@ -175,7 +175,7 @@ class QueueSet:
     def resume(self, lane: RecordQueue) -> None:
         """Puts the queue `lane` back into use after a handler call or a delay.
 
-        The queue is marked as ready if it has records, and otherwise as idle.
+        A queue with records becomes ready, or first waits for its batch to fill. An empty queue becomes idle.
         """
         if lane.state is State.GATHERING:
             self._ready(lane)

@@ -39,7 +39,7 @@ def arn_of(kind: str, name: str) -> str:
 
 
 class Locks:
-    """Locks that make the API calls for one deployment group run one at a time.
+    """One lock per deployment group, so that calls that deploy to, rename or delete the group run one at a time.
 
     A call that also needs the catalog's lock (`catalog.changing`) must take the catalog's lock first.
     """

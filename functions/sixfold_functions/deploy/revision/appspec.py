@@ -37,7 +37,7 @@ _UNSUPPORTED = {
 
 
 class FileExists(enum.Enum):
-    """What a deployment does if a file to install already exists, and no earlier deployment installed that file."""
+    """What a deployment does if a file to install exists, and the group's last deployment did not install it."""
 
     DISALLOW = "DISALLOW"
     OVERWRITE = "OVERWRITE"
@@ -57,7 +57,7 @@ class FileMapping:
 
 @dataclass(frozen=True)
 class Permission:
-    """An AppSpec's rule for the owner, group and mode of installed files and folders below the path in `object`."""
+    """An AppSpec's rule for the owner, group and mode of the installed file `object`, or of what is below it."""
 
     object: str
     pattern: str

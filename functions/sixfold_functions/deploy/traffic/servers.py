@@ -257,8 +257,8 @@ def _drain(name: str, server: Server, change: Change, facts: Facts, refusal: str
 def commands(pool: Pool, backend: str, live: Mapping[str, Status]) -> list[str]:
     """Returns the commands that bring HAProxy's servers from their current state `live` closer to the state in `pool`.
 
-    The list is empty if nothing must change. Commands that disable a server come last, so that these changes never
-    leave the backend without servers.
+    The list is empty if nothing can be changed now. Commands that disable a server come last, so that other servers
+    are enabled first.
     """
     found = [
         command

@@ -273,7 +273,7 @@ def _comments(threads: Sequence[Any]) -> list[Block]:
 async def _actions(view: View, pull: Any, approvers: Sequence[str], *, is_ready: bool) -> list[Action]:
     """Returns the buttons of an open pull request.
 
-    Approving and merging apply to the commit that the page shows, even if the source branch has moved since.
+    Approving and merging apply only to the commit that the page shows. They fail if the source branch has moved since.
     """
     [target] = pull["pullRequestTargets"]
     name, destination, source = (target[each] for each in ("repositoryName", "destinationReference", "sourceCommit"))

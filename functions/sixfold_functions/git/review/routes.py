@@ -234,7 +234,7 @@ _ROUTES: tuple[tuple[str, str, str, _Handler], ...] = (
 
 
 def routes(gateway: Gateway) -> list[Route]:
-    """Returns the HTTP routes for code review. The audit trail records each change and each denied call."""
+    """Returns the HTTP routes for code review. The audit trail records each change and each call that IAM denies."""
     recorder = iam.Recorder(gateway.process, SOURCE)
 
     def route(method: str, path: str, operation: str, handler: _Handler) -> Route:

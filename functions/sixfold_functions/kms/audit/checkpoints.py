@@ -255,7 +255,7 @@ def check(
     """Verifies that audit entries match their signed checkpoints.
 
     `found` has the checkpoints from the system's topic, or is None if they are not available. `saved` has checkpoints
-    that were stored outside of the system. Each problem in the result names the first entry that may be affected.
+    that were stored outside of the system. The result lists the problems, each with its chain and an entry number.
     """
     problems: list[Problem] = []
     logged: dict[str, list[Checkpoint]] = {}

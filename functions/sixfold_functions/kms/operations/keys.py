@@ -257,7 +257,7 @@ def _policy(call: Call, key_id: str) -> StoredPolicy:
 def checked_policy(call: Call, text: str, arn: str) -> StoredPolicy:
     """Validates `text` as the policy of the KMS key `arn`. Raises KmsApiError if it is invalid.
 
-    The policy must also allow the caller to change the policy again later.
+    The policy must also allow the caller to change it later, unless the request sets `BypassPolicyLockoutSafetyCheck`.
     """
     try:
         policy = of_key(text)

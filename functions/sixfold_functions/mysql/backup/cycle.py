@@ -107,7 +107,7 @@ class _Cycle:
     async def run(self) -> binlog.Gtid:
         """Tests the backup: restores it into a temporary server, checks the tables, and stores a new snapshot.
 
-        Returns the GTID of the last restored transaction.
+        Stores no snapshot if there are no new transactions. Returns the GTID of the last restored transaction.
         """
         process, database, keys, scratch = self._process, self._database, self._keys, self._engine
         found = await self._backup.all()
@@ -142,7 +142,7 @@ class _Cycle:
         return end.gtid
 
     def _check_room(self, size_bytes: int) -> None:
-        """Raises DatabaseError unless the disk has room for twice `size_bytes`: the database's files and a snapshot."""
+        """Raises DatabaseError unless the disk has room for `SPARE_BYTES` plus twice `size_bytes` (files, snapshot)."""
         needed, free = 2 * size_bytes + SPARE_BYTES, shutil.disk_usage(self._engine.folder).free
         if free < needed:
             raise DatabaseError(

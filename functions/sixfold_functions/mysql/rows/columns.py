@@ -114,7 +114,7 @@ _DIGIT_BYTES = (0, 1, 1, 2, 2, 3, 3, 4, 4, 4)
 def inflate(data: bytes) -> bytes:
     """Decompresses a column value or a part of a binlog event.
 
-    `data` consists of a byte with flags, the original length, and a zlib stream.
+    `data` has a byte with flags, the original length, and a zlib stream. If that byte is 0, the rest is not compressed.
     """
     if not data or not data[0]:
         return data[1:]

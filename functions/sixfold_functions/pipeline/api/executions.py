@@ -23,7 +23,7 @@ _TRY_AGAIN = "Make sure you are using the correct name for the {}, and then try 
 
 
 def _execution_id(request: Request, pipeline: str, *parts: str) -> str:
-    """Returns the id for a pipeline execution. A repeated API call gets the same id.
+    """Returns the id for a pipeline execution. The same `parts`, such as a client's request token, give the same id.
 
     A pipeline that is deleted and created again gets different ids.
     """

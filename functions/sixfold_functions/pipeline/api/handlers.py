@@ -1,8 +1,8 @@
 """The function that invokes a pipeline's Lambda actions and LambdaInvoke rules.
 
 It calls Lambda's API in the gateway synchronously. So the job's credentials are never written to a topic, and an error
-fails the action or rule at once. Source of the payload's format: AWS CodePipeline User Guide, "AWS Lambda invoke action
-reference".
+of the Lambda function fails the action or rule at once. Source of the payload's format: AWS CodePipeline User Guide,
+"AWS Lambda invoke action reference".
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Each run has the folder `<data_dir>/pipeline/builds/<run>/` with the files `log`, `starts`, `tests.json` and
 `result.json`. During the build, the subfolder `files/` holds the files that the build's commands can change. Nothing in
-`files/` is trusted: any path may be a link.
+`files/` is trusted: any path may be a link. A build with its own Unix user has these files in that user's folder.
 """
 
 from __future__ import annotations

@@ -80,7 +80,7 @@ def request_of(connection: Connection, status: CommitStatusPosted) -> tuple[str,
 
 
 def _delay_s(headers: Mapping[str, str], now_s: float) -> float | None:
-    """Returns how many seconds a rate limit lasts, according to the response `headers`. None if they do not say."""
+    """Returns the seconds (1 to `WAIT_S_MAX`) that a rate limit lasts, from response `headers`; None if unknown."""
     try:
         if "retry-after" in headers:
             return min(max(int(headers["retry-after"]), 1), WAIT_S_MAX)

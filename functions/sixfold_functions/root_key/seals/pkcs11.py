@@ -1,8 +1,8 @@
 """Protects the root key with a PKCS#11 token (HSM). The key is created in the token and never leaves it.
 
 The key is an AES-256 key, sensitive and not extractable. The token encrypts and decrypts the secrets in the root key
-file with AES-GCM. The token is only used when the system is unsealed, when an epoch starts or ends, and when the root
-key is rotated.
+file with AES-GCM. The token is only used when the root key file is decrypted or written, for example when a process
+starts. A KMS request does not need it.
 
 The PKCS#11 module runs in a separate process (`seals/pkcs11_process.py`) with one session and one login. PKCS#11
 modules have one login per process, some are not thread-safe, and a crash must not affect this process. The PIN is read

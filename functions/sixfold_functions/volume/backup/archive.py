@@ -425,7 +425,7 @@ CLONES = "clones/"
 
 
 def clones(kept: Archive) -> list[str]:
-    """Returns the names of the volumes that were cloned from the backup `kept` and still read old records from it."""
+    """Returns the names of the clones that are registered in the backup `kept`, even if they were deleted since."""
     return [item.name.removeprefix(CLONES) for item in kept.store.names(CLONES)]
 
 

@@ -20,11 +20,11 @@ class Point(NamedTuple):
 
 
 class DamagedHistoryError(ValueError):
-    """A backup is damaged: a batch of records does not start where the previous batch ended."""
+    """A backup is damaged: a batch of records does not continue the previous batch in LSN, epoch or time."""
 
 
 def point_at(batches: Iterable[Batch], at_ms: int) -> Point:
-    """Returns the log position after the last append in `batches` that was committed at or before the time `at_ms`.
+    """Returns the position of the last record of the last append in `batches` committed at or before `at_ms`.
 
     If there is no such append, the position has LSN 0.
     """

@@ -57,7 +57,7 @@ def split(name: str) -> tuple[int, str]:
 
 
 def forks(timelines: Mapping[int, Timeline], number: int) -> Forks:
-    """Returns the timeline `number` and its ancestors. A timeline is a branch of the log; each restore starts one.
+    """Returns the timeline `number` and its ancestors. A timeline is a branch of the log.
 
     The keys of the result are timeline numbers. For an ancestor, the value is a later timeline: its field `fork_lsn` is
     the last LSN that timeline `number` inherits from this ancestor. For `number` itself, the value is None.
@@ -83,8 +83,8 @@ def has(history: Forks, number: int, lsn: int) -> bool:
 def pieces_of(history: Forks, stored: Iterable[Piece]) -> Iterator[Piece]:
     """Yields the backup objects in `stored` that have records of the timelines in `history`.
 
-    Each restore begins a timeline, which is a branch of the log. `history` is one timeline with its ancestors. If only
-    the beginning of an object belongs to `history`, the result describes only that part.
+    A timeline is a branch of the log. `history` is one timeline with its ancestors. If only the beginning of an object
+    belongs to `history`, the result describes only that part.
     """
     for each in stored:
         if has(history, each.timeline, each.last_lsn):

@@ -62,7 +62,7 @@ class Quorum:
         """Returns how many more storage nodes are needed for a write quorum, in addition to those in `copies`.
 
         `sets` lists sets of nodes, each of which needs its own quorum. The result is the highest number that any set
-        lacks.
+        lacks. It is negative if each set has more than a quorum.
         """
         return max(self.write - sum(copy in copies for copy in members) for members in sets)
 

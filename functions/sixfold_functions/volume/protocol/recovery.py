@@ -164,7 +164,7 @@ class Recovery:
     def learn(self, membership: Membership, now: float) -> bool:
         """Switches to `membership`, a set of storage nodes, if it is newer than the known set. Returns True if so.
 
-        A node or a writer reported this set. After a switch, the new nodes must also enter the epoch of this recovery.
+        It switches only in the states BUMPING and GATHERING. The new nodes must then also enter this recovery's epoch.
         """
         if membership.key <= self.membership.key or (self.state, RecoveryEvent.MEMBERS_LEARNT) not in TRANSITIONS:
             return False

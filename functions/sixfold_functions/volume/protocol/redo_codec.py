@@ -206,8 +206,8 @@ def decode_header(data: bytes) -> VolumeRedoBatch | None:
     """Decodes the header fields of a batch, and skips the content of its records.
 
     In the result, each record is empty. Of the batch's consistency points (the LSNs at which an append ends), only the
-    last is listed. Returns None if the batch must be decoded in full: because it has an older format version, contains
-    append requests, or is damaged.
+    last is listed. Returns None if the batch must be decoded in full: because it has another format version, has an
+    array that does not state its size, contains append requests, or is damaged.
     """
     if not data.startswith(_PREFIX):
         return None

@@ -365,7 +365,7 @@ class GossipPlan:
         return bool(self._unheard) and self._checks_left > 0
 
     def _moved(self, mine: Own, *, checking: bool) -> bool:
-        """Whether this node's log has changed since the last check. If so, the node need not ask its peers now.
+        """Whether this node's log has changed since the last check. If so, its wait before asking peers starts again.
 
         `mine` is the current state of the log.
         """

@@ -94,10 +94,10 @@ class BackupPositions:
         self.trimmed_lsn = max(self.trimmed_lsn, lsn)
 
     def backup_lsn(self, low_water_lsn: int, now: float) -> tuple[int, list[str]]:
-        """Returns the highest LSN that all backups have stored, and the names of backups that are no longer tracked.
+        """Returns the highest LSN that all backups have stored, and the names of the backups that this call dropped.
 
-        This call stops tracking the backups that have not reported their position for too long. The returned LSN is at
-        most `low_water_lsn`, the LSN below which no reader reads.
+        A backup is dropped if it has not reported its position for too long. The LSN is at most `low_water_lsn`, the
+        LSN below which no reader reads. It is 0 until the attribute `known` is true.
         """
         lost = [name for name, holder in self._holders.items() if now - holder.heard_at > self._patience_s]
         for name in lost:

@@ -308,7 +308,7 @@ class VolumeReplica:
     def read_point(self) -> int:
         """The LSN up to which the replica has applied all records.
 
-        This LSN is always durable, and always the last LSN of an append, never one in its middle.
+        It starts at `start_lsn`. After that, it is always durable, and always the last LSN of an append.
         """
         return self._applied_lsn
 

@@ -27,7 +27,7 @@ class Past(Protocol):
         """Yields the batches that have records from `first_lsn` to `last_lsn`, in order. Raises LogDamagedError."""
 
     def prepare(self, first_lsn: int) -> None:
-        """Loads the records from `first_lsn` on into a cache, so that the method `between` need not wait for them.
+        """Caches enough records from `first_lsn` on for one reply, so that the method `between` need not wait.
 
         This call blocks, so run it in a thread.
         """

@@ -1,7 +1,7 @@
 """Gossip of a storage node: fetches the records that it lacks from other nodes.
 
 `protocol/repair.py` decides what to request. The other nodes send their replies to this node's own partition of the
-request topic. These replies are too long for the usual reply topic, which all clients read.
+request topic. The usual reply topic is not used, because these replies are long and all clients read that topic.
 """
 
 from __future__ import annotations
@@ -126,8 +126,8 @@ class Gossip:
     async def _ask_several(self, ask: repair.Ask) -> tuple[repair.Ask, VolumeNodeAcknowledged | None]:
         """Fetches a large range of records from several other nodes in parallel. The request `ask` gives the range.
 
-        Returns a copy of the request whose field `peer` names the node that replied last, and the status of that node.
-        The status is None if no node replied.
+        Returns a copy of the request whose field `peer` names the node whose reply was used last, and its status.
+        The status is None if no node sent usable records.
         """
         last_lsn, status = ask.first_lsn + ask.records - 1, None
         ahead = node_client.ReadAhead(

@@ -115,7 +115,7 @@ class Index:
             self.base, self.base_lsn, self._skip = head.place.frame.position, head.last_lsn, ROW_BYTES
 
     def trim(self, rows: int, last_lsn: int) -> bool:
-        """Truncates the index after `rows` rows. The last remaining row must end at `last_lsn`.
+        """Removes the index rows from the row number `rows` on. The row before them must end at `last_lsn`.
 
         Returns False if the file does not have these rows. The caller must then empty the index (method `restart`).
         """

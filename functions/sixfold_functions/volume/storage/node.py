@@ -128,7 +128,7 @@ class NodeLockedError(errors.SixfoldError):
 class StorageNode:
     """One storage node of a volume: it stores the writer's batches in a folder and answers read requests.
 
-    It does not use the bus itself. If one of its methods raises LogError, the process must stop.
+    It does not use the bus itself. After a LogError the process must stop, unless a read has only found damage.
     """
 
     def __init__(

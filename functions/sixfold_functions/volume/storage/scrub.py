@@ -91,7 +91,7 @@ class Scrub:
         return self._log.size_from(Location(first, 0))
 
     def steps(self) -> Iterator[int]:
-        """Checks a storage node's log for damage, segment by segment. Each step yields the number of bytes read.
+        """Checks a storage node's log for damage, segment by segment. Yields the bytes read; index steps yield 0.
 
         The progress of the check is updated after each segment. Segments that are deleted meanwhile are skipped.
         """

@@ -4,7 +4,7 @@
 
 This is the format of a re-encrypted segment; the envelope is the file's encrypted key. A chunk can be decrypted only in
 its own file, at its own position and with the same total size. Its frame has an unencrypted CRC, so that damage is
-found without a key. Readers see the same bytes at the same positions as in the original file, so the index and the
+found without a key. Readers see the same batches at the same positions as in the original file, so the index and the
 checkpoints stay valid.
 """
 

@@ -80,7 +80,7 @@ class KeyService:
             self._copy.rotate(keyring.current, reencrypt=False)
 
     async def answer(self, request: VolumeKeysRequested) -> VolumeKeysReplied:
-        """Replies with the data keys of the node's log segments. First rotates the key, if `request` asks for it."""
+        """Returns the ids of the data keys that the segments use. First rotates the key, if `request` asks for it."""
         error = ""
         if request.rotate:
             try:
@@ -348,7 +348,7 @@ class StorageService:
         self._ack_due.set()
 
     async def _send_acks(self, redo: Channel) -> None:
-        """Sends this node's acknowledgements to the volume's writer, until cancelled.
+        """Sends the acknowledgements from the node's start, from gossip and from state sync, until cancelled.
 
         Each acknowledgement contains the node's complete state, so only the newest one is sent.
         """

@@ -76,7 +76,7 @@ class StateSync:
         self._needs = asyncio.Event()
 
     async def run(self) -> None:
-        """Regularly checks whether this node lacks records that all other nodes have deleted, and skips such records.
+        """Regularly checks whether this node lacks records that all available nodes have deleted, and skips them.
 
         Runs until cancelled. An error in the node's log is raised, and stops the node.
         """

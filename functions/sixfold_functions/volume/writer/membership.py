@@ -98,7 +98,7 @@ class MembershipManager:
         return False
 
     def adopt(self) -> None:
-        """Sends the list of storage nodes to all nodes again, with the epoch of this writer after its takeover."""
+        """Gives the list of storage nodes this writer's epoch. If the list has ever changed, sends it to all nodes."""
         self._use(self._now.of_epoch(self._writer.recovery.epoch))
         if self._now.version:
             self._tell(tracker.nodes_to_notify(self._now))

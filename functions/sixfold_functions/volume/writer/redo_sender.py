@@ -54,7 +54,7 @@ class _Lane:
 class PartitionSender:
     """Publishes the writer's encoded events to the bus partitions of the storage nodes, one partition per node.
 
-    The attribute `has_room` says whether more may be sent now. The callback `on_room` is called when sending may be
+    The method `has_room` says whether more may be sent now. The callback `on_room` is called when sending may be
     possible again.
     """
 
@@ -90,7 +90,11 @@ class PartitionSender:
         return sum(lane.dropped for lane in self._lanes.values())
 
     def has_room(self) -> bool:
-        """Whether more events may be sent now: true if enough nodes for a write quorum have room in their queues."""
+        """Whether more events may be sent now.
+
+        Normally, fewer than `CALLS_MAX` publish calls must be in flight. While each node has its own queue, a write
+        quorum of nodes must have fewer than `CALLS_MAX` queued events.
+        """
         if self._joint:
             return len(self._calls) < CALLS_MAX
         free = [copy for copy in self._members if len(self._lanes[copy].queue) < CALLS_MAX]

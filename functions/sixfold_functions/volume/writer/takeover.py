@@ -111,7 +111,7 @@ async def recover(writer: WriterState, members: MembershipManager) -> None:
 async def gather(writer: WriterState, members: MembershipManager, newest_known: int = 0) -> bool:
     """Starts a new epoch, which stops older writers, and waits for the storage nodes to report their state.
 
-    Returns False if a newer writer has taken over the volume.
+    Returns False if a node reports a newer epoch. The caller can then try again.
     """
     recovery, log = writer.recovery, structlog.get_logger().bind(volume=writer.volume)
     epoch = recovery.begin(newest_known)

@@ -460,7 +460,7 @@ class Broker:
         self._stop()
 
     def _wake(self, news: Mapping[int, protocol.Stored]) -> None:
-        """Answers the fetch requests that wait for new records. `news` has the newly stored records, by partition."""
+        """Answers the fetch requests that wait for new records. `news` has the last new batch of each partition."""
         try:
             self._polls.wake(news)
         except Exception as error:  # any error must be reported to the waiting clients

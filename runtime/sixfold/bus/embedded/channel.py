@@ -164,8 +164,8 @@ def inbox_path(folder: Path, partition: int) -> Path:
 class EmbeddedChannel:
     """The `Channel` of the embedded bus: reads one partition and writes to any, with low delay.
 
-    Writes do not wait for the disk. Records that go to several partitions are stored only once. A reader gets records
-    from the log, and also directly from writers. It buffers at most `Settings.fetch_bytes_max` from each of the two.
+    Writes do not wait for the disk. A large batch for several partitions is stored only once. A reader gets records
+    from the log, and also directly from writers. It buffers about `Settings.fetch_bytes_max` from each of the two.
     """
 
     def __init__(

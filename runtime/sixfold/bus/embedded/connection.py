@@ -342,8 +342,9 @@ class BrokerConnection:
         """Appends records, stores state and commits offsets atomically. Returns the first offset of each batch.
 
         If the broker process dies before it replies, the write is sent again to the next broker. Raises
-        BusUnavailableError if no broker responds; the records may or may not be stored. If `keep` is True, the error is
-        an InDoubtError. Pass `error.call` to the method `again` to wait for the same write, which is stored only once.
+        BusUnavailableError if no broker responds; the records may or may not be stored. If `keep` is True and the write
+        was queued, the error is an InDoubtError. Pass `error.call` to the method `again` to wait for the same write,
+        which is stored only once.
         """
         request = protocol.Write(
             producer=self.producer,
@@ -371,7 +372,7 @@ class BrokerConnection:
         """Sends `request` to the broker (the process that owns the log), and returns its reply of the type `kind`.
 
         Raises the error that the broker reports. If the broker does not respond, raises BusUnavailableError. If `keep`
-        is true, raises InDoubtError instead, and the caller can then wait for the reply again.
+        is true and the request was queued, raises InDoubtError instead. The caller can then wait for the reply again.
         """
         if self._closed:
             raise BusUnavailableError("the bus is not open; use it inside `async with`")

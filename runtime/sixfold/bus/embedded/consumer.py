@@ -1,6 +1,6 @@
 """Consumers of the embedded bus.
 
-Each consumer always has one open fetch request. The process that owns the log answers it when records arrive.
+Each consumer has at most one open fetch request. The process that owns the log answers it when records arrive.
 """
 
 from __future__ import annotations

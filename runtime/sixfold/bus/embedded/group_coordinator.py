@@ -242,7 +242,7 @@ class Group:
     def _held_back(self, partitions: Mapping[str, Sequence[int]], target: Mapping[int, int]) -> set[int]:
         """Returns the partitions that cannot move to their new member yet. `target` maps each partition to that member.
 
-        Partitions with the same number in different topics move together, so they wait until all of them were released.
+        The partitions of a share (see `shares_of`) move together, so they wait until all of them were released.
         """
         return {
             partition

@@ -237,7 +237,7 @@ class GetState(_Message, tag=9, kw_only=True):
 
 
 class ScanState(_Message, tag=10, kw_only=True):
-    """Requests the rows of a state table whose keys are greater than the field `after`, as many as fit in a message."""
+    """Requests the rows of a state table whose keys are greater than the field `after`, up to about 1 MiB of them."""
 
     id: int = 0
     group: str

@@ -337,7 +337,10 @@ class TopicAdmin:
         return self._known.get(name)
 
     async def confirm(self, names: Iterable[str]) -> None:
-        """Removes each topic in `names` from the cache if it was deleted or its number of partitions has changed."""
+        """Removes each topic in `names` from the cache if it was deleted or its number of partitions has changed.
+
+        Checks only the entries that are older than the setting `topic_age_s_max`.
+        """
         now_s = self._clock.monotonic()
         met = {name: self._known[name] for name in names if name in self._known}
         old = [name for name, topic in met.items() if now_s - topic.seen_s >= self._settings.topic_age_s_max]

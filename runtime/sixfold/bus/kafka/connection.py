@@ -370,7 +370,7 @@ async def _stop(stopping: Coroutine[Any, Any, object], network: Any, timeout_s: 
 async def end(task: asyncio.Task[Any], timeout_s: float) -> None:
     """Cancels `task` and waits for its end. Do not use it for aiokafka's own tasks.
 
-    Stops waiting after `timeout_s`, even if the task still runs.
+    After `timeout_s`, cancels it again up to `CANCELS` times. Then stops waiting, even if the task still runs.
     """
     task.cancel()
     await asyncio.wait({task}, timeout=timeout_s)

@@ -115,7 +115,7 @@ class RecordBuffer:
     ) -> None:
         """Creates an empty buffer for the fetched records of a consumer.
 
-        The buffer uses three callbacks. While `is_ready` returns False (the consumer is giving up partitions), the
+        The buffer uses three callbacks. While `is_ready` returns False (a rebalance is running), the
         buffer returns no records. `fetch` waits up to the given seconds for more records, passes them to the buffer's
         method `add`, and returns whether there were any. `seek` changes the offset of the next fetch.
         """
