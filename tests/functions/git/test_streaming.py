@@ -21,7 +21,7 @@ from sixfold.bus.base import Bus
 from sixfold.files import credentials
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.git.settings import MIB, GitSettings
-from sixfold_functions.git.transport import pkt_line
+from sixfold_functions.git.transport import pkt_line, smart_http
 
 BIG_BYTES = 96 * MIB
 pytestmark = pytest.mark.usefixtures("web")
@@ -98,6 +98,7 @@ async def test_a_request_that_is_not_valid_or_too_large_is_refused(data_dir: Pat
         for service, body, headers, status, reason in (
             ("upload", bomb, {**PACKED, "Git-Protocol": "version=2"}, 413, "larger than"),
             ("upload", gzip.compress(b"0000")[:-4], PACKED, 400, "not valid gzip"),
+            ("receive", gzip.compress(b"0000") + b"x", {**PACKED, **PUSH}, 400, "data follows its end"),
             ("upload", b"no gzip at all", PACKED, 400, "not valid gzip"),
             ("upload", b"x", {**FETCH, "Content-Encoding": "br"}, 415, ""),
             ("upload", b"0000", {}, 415, ""),
@@ -108,10 +109,14 @@ async def test_a_request_that_is_not_valid_or_too_large_is_refused(data_dir: Pat
         assert (await http.get("/git/web/info/refs")).status_code == 403
 
 
-async def test_a_client_that_stops_sending_gets_a_timeout(data_dir: Path, bus: Bus, web: Path) -> None:
+@pytest.mark.parametrize("length", [1000, 4], ids=["sending", "reading"])
+async def test_a_client_that_stops_gets_a_timeout(
+    data_dir: Path, bus: Bus, web: Path, length: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(smart_http.Answer, "write", staticmethod(local_server.stuck))
     async with local_server.serving(data_dir, bus, settings=GitSettings(idle_timeout_s=0.2)) as url:
         reader, writer = await connect(url)
-        writer.write(request_head(data_dir, "git-receive-pack", 1000) + b"0000")
+        writer.write(request_head(data_dir, "git-receive-pack", length) + b"0000")
         assert (await asyncio.wait_for(reader.read(1000), 30)).startswith(b"HTTP/1.1 408")
         writer.close()
         assert serving_git(web) == []

@@ -14,7 +14,7 @@ import functools
 import signal
 from collections import defaultdict
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
 
@@ -224,9 +224,18 @@ class GitService:
 
     async def serve(self, program: Program, exchange: Exchange) -> None:
         """Serves a fetch or a push as a stream. Raises SixfoldError, or ClientGoneError if the client disconnects."""
+        idle_timeout_s = self.settings.idle_timeout_s
+
+        async def write(data: bytes) -> None:
+            try:
+                async with asyncio.timeout(idle_timeout_s):
+                    await exchange.write(data)
+            except TimeoutError:
+                raise RequestError(408, f"the client read no data for {idle_timeout_s:.0f} s; try again") from None
+
         try:
             async with asyncio.timeout(self.settings.call_timeout_s):
-                await (self._fetch if program == "git-upload-pack" else self._push)(exchange)
+                await (self._fetch if program == "git-upload-pack" else self._push)(replace(exchange, write=write))
         except pkt_line.ProtocolError as error:
             raise RequestError(400, str(error)) from None
         except TimeoutError:
@@ -300,7 +309,7 @@ class GitService:
             guarded = f"{ref}/".startswith(protection.HIDDEN) or is_protected(ref) is not None
             reason = await self._forbidden(principal, name, ref, change)
             if not reason and change != "delete" and not is_ref_name(ref):
-                reason = "expected a valid name of a ref, in UTF-8; choose another name"
+                reason = "expected a valid name of a ref, in UTF-8 and not too long; choose another name"
             if not reason and guarded:
                 reason = await protection.refusal(self._process, principal, name, ref, change)
             if not reason and (ref, change) == (default, "delete"):

@@ -141,6 +141,8 @@ class Body:
                         chunk = self._inflater.decompress(data, CHUNK_BYTES)
                     except zlib.error as error:
                         raise RequestError(400, f"the request body is not valid gzip: {error}") from None
+                    if self._inflater.unused_data:
+                        raise RequestError(400, "the request body is not valid gzip: data follows its end")
                     data = self._inflater.unconsumed_tail
                     yield self._counted(chunk)
                 if self.ended and not self._inflater.eof:
