@@ -8,6 +8,7 @@ the same id (`reflog.py`).
 from __future__ import annotations
 
 import asyncio
+import zlib
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from pathlib import Path
 
@@ -115,12 +116,12 @@ class PushEventPublisher:
         found: list[reflog.Move] = []
         for ref in names:
             known = published.refs.get(ref, reflog.Known())
-            before, lines = _read_log(path / "logs" / ref, known)
+            log_id, before, lines = _read_log(path / "logs" / ref, known)
             moves, after = reflog.moves(ref, known, values.get(ref, reflog.NO_COMMIT), before, lines, now_ms)
             if moves:
                 deletion = published.deletions.pop(ref, None)
                 found += [_with_deleter(move, deletion) for move in moves]
-                published.refs[ref] = after
+                published.refs[ref] = msgspec.structs.replace(after, log_id=log_id)
         return published, found
 
     def _record(self, name: str, repository_id: str, move: reflog.Move) -> NewRecord:
@@ -143,28 +144,35 @@ def _with_deleter(move: reflog.Move, deletion: Deletion | None) -> reflog.Move:
     return msgspec.structs.replace(move, who=deletion.who, options=deletion.options)
 
 
-def _read_log(path: Path, known: reflog.Known) -> tuple[str | None, list[reflog.Line]]:
+def _read_log(path: Path, known: reflog.Known) -> tuple[int, str | None, list[reflog.Line]]:
     """Reads the lines of a reflog that are not yet published as events. `known` says how far it was published.
 
-    Returns the ref's last published commit id, and the new lines. The id is None if the reflog is missing or replaced.
+    Returns the reflog's `log_id`, the ref's last published commit, and the new lines. The commit is None if the reflog
+    is missing or replaced.
     """
     start = max(0, known.log_bytes - LOOK_BACK_BYTES)
     try:
         with path.open("rb") as file:
+            log_id = zlib.crc32(file.readline())
             file.seek(start)
             data = file.read()
     except (FileNotFoundError, IsADirectoryError, NotADirectoryError):
-        return None, []
+        return 0, None, []
     if known.log_bytes == 0:
-        return known.commit if known.commit == reflog.NO_COMMIT else None, reflog.parse_log(data)
+        return log_id, known.commit if known.commit == reflog.NO_COMMIT else None, reflog.parse_log(data)
     if start:
         first = data.find(b"\n") + 1
         start, data = start + first, data[first:]
     lines = reflog.parse_log(data, start)
     before = next((line.new for line in lines if line.end == known.log_bytes and line.new == known.commit), None)
-    if before is None:
-        return None, reflog.parse_log(path.read_bytes())
-    return before, [line for line in lines if line.end > known.log_bytes]
+    if before is not None:
+        return log_id, before, [line for line in lines if line.end > known.log_bytes]
+    lines = reflog.parse_log(path.read_bytes())
+    if log_id != known.log_id:
+        return log_id, None, lines
+    # The same reflog lacks published lines, after a power failure or a restore. Git does not sync reflogs.
+    first = max((index for index, line in enumerate(lines) if line.old == known.commit), default=len(lines))
+    return log_id, known.commit, lines[first:]
 
 
 def _load(path: Path) -> Published:

@@ -33,6 +33,8 @@ class Known(msgspec.Struct, frozen=True):
     """Number of bytes of the ref's reflog that are published."""
     moves: int = 0
     """Number of published updates. It distinguishes the event ids of identical updates."""
+    log_id: int = 0
+    """Checksum of the reflog's first line; 0 if unknown. It tells a reflog that lost lines from a new one."""
 
 
 class Line(msgspec.Struct, frozen=True):

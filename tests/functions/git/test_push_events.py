@@ -108,6 +108,19 @@ async def test_an_event_published_twice_has_one_id(
     assert sorted(found[1:3]) == sorted(found[3:5])
 
 
+async def test_a_reflog_that_lost_its_end_repeats_no_event(
+    git: Git, web: Path, bus: Bus, repositories: GitRepositories
+) -> None:
+    folder, heads, log = await git.working_copy("work", str(web)), [], web / "logs" / REF
+    for number in range(4):
+        heads.append(await git.commit(folder, "file", f"{number}\n"))
+        await git("push", "--quiet", "origin", "main", cwd=folder)
+        assert await PushEventPublisher(repositories, bus, SystemClock()).sweep() == 1
+        if number == 1:
+            log.write_bytes(log.read_bytes().splitlines(keepends=True)[0])
+    assert await commits(bus, 4) == heads
+
+
 async def test_a_new_repository_has_new_events(git: Git, url: str, bus: Bus, repositories: GitRepositories) -> None:
     folder = await git.working_copy("work", f"{url}/web")
     for _ in range(2):
