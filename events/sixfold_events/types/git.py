@@ -69,7 +69,7 @@ class CommitStatusPosted(Event, topic="git.statuses", key="repository", type="gi
 
 
 class GitCatalogChanged(Event, topic="git.catalog", key="entry"):
-    """An entry of the catalog was stored or deleted: settings of a repository, a pull request, a comment, a key."""
+    """An entry of the catalog was stored or deleted: for example a repository's settings or a pull request."""
 
     entry: str
     """`<kind>/<key>`."""

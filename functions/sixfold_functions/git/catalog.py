@@ -1,8 +1,8 @@
 """The catalog of the git capability: settings of repositories, and the entries of code review.
 
 The entry of a repository has the kind `repository` and is keyed by the repository's id, which a rename does not change.
-Other kinds refer to a repository by this id, as their key or in `repositoryId`. A repository without an entry has
-default settings.
+Other kinds that belong to a repository refer to it by this id, as their key or in `repositoryId`. A repository without
+an entry has default settings.
 
 ==================  =========================================================================
 `description`       text

@@ -66,6 +66,11 @@ async def test_a_name_that_leads_elsewhere_is_refused(git: Git, url: str) -> Non
             await git("ls-remote", f"{url}/{name}")
 
 
+async def test_too_long_a_name_of_a_branch_is_refused(git: Git, folder: Path) -> None:
+    with pytest.raises(GitFailedError, match="expected a valid name of a ref"):
+        await git("push", "origin", f"main:{'x' * 251}", cwd=folder)
+
+
 @pytest.mark.usefixtures("web")
 async def test_a_wrong_or_missing_credential_is_refused(git: Git, url: str) -> None:
     stranger = Git(git.home, git.home / "elsewhere", helper=True)

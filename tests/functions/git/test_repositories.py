@@ -7,6 +7,7 @@ import glob
 import os
 import random
 import shutil
+import time
 from pathlib import Path
 
 import pytest
@@ -57,17 +58,20 @@ async def test_a_repository_is_renamed_and_deleted_and_its_first_branch_is_the_d
     assert sorted(os.listdir(repositories.folder)) == ["taken.git", "web.git"]
 
 
+@pytest.mark.parametrize("date", [b"1313584730 +051800", b"1313584730 +05:30", b"1313584730000 +0000"])
 async def test_history_with_an_old_malformed_commit_is_pushed_and_read(
-    git: Git, folder: Path, repositories: GitRepositories
+    git: Git, folder: Path, repositories: GitRepositories, date: bytes
 ) -> None:
     local = folder / ".git"
     inner = write(local, "tree", entry(b"f", b"100644", write(local, "blob", b"old")))
     tree = write(local, "tree", entry(b"padded", b"040000", inner)).encode()
-    people = b"author a <a@localhost> 1313584730 +051800\ncommitter a <a@localhost>1313584730 +0000\n"
+    people = b"author a <a@localhost> %s\ncommitter a <a@localhost>1313584730 +0000\n" % date
     old = write(local, "commit", b"tree %s\n%s\nOld\n" % (tree, people))
     await git("push", "origin", f"{old}:refs/heads/main", cwd=folder)
     assert repositories.file("web", old, "padded/f") == b"old"
-    assert [each.subject for each in repositories.log("web")] == ["Old"]
+    [found] = repositories.log("web")
+    assert (found.commit, found.subject) == (old, "Old")
+    assert time.gmtime(found.authored_at_ms / 1000).tm_year <= 9999
 
 
 async def test_the_defaults_of_git_3_change_nothing(

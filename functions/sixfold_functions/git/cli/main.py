@@ -46,7 +46,7 @@ def create(
     name: Annotated[str, typer.Argument(help="Name of the repository: at most 100 letters, digits, '.', '_' or '-'.")],
     branch: Annotated[str, typer.Option(help="Name of the default branch.")] = "main",
     fast_forward_only: Annotated[
-        bool, typer.Option("--fast-forward-only", help="Reject pushes that delete a ref or are not a fast-forward.")
+        bool, typer.Option("--fast-forward-only", help="Reject pushes that delete a branch or rewrite its history.")
     ] = False,
     as_json: output.JsonOption = False,
 ) -> None:

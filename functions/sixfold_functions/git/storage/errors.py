@@ -22,7 +22,7 @@ class RepositoryExistsError(GitError, errors.UsageError):
 
 
 class RepositoryBusyError(GitError):
-    """The repository cannot be renamed or deleted now, because something writes to it."""
+    """The repository's lock was not free in time."""
 
 
 class RevisionNotFoundError(GitError, errors.UsageError):

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from dulwich.errors import ObjectFormatException
 from dulwich.objects import Blob, Commit, ObjectID, ShaFile, Tag, Tree
 
 from sixfold_functions.git.storage.errors import GitCommandError, TooLargeError
@@ -18,6 +19,7 @@ from sixfold_functions.git.storage.errors import GitCommandError, TooLargeError
 OID = re.compile(r"[0-9a-f]{40}")
 OBJECT_BYTES_MAX = 8 << 20
 """Maximum size of a commit, tag or tree object that is read. A tree with 200,000 entries has about 8 MiB."""
+_TIME_ZONE = re.compile(rb"^((?:author|committer|tagger) [^>\n]*> \d+) .*", re.MULTILINE)
 
 
 class ObjectReader:
@@ -69,7 +71,11 @@ class ObjectReader:
         data = self._child.stdout.read(size + 1)
         if len(data) <= size:
             raise ended
-        return ShaFile.from_raw_string(_TYPES[kind], data[:-1], oid)
+        try:
+            return ShaFile.from_raw_string(_TYPES[kind], data[:-1], oid)
+        except ObjectFormatException:  # a push accepts the malformed time zones that old histories have
+            fields, gap, message = data[:-1].partition(b"\n\n")
+            return ShaFile.from_raw_string(_TYPES[kind], _TIME_ZONE.sub(rb"\1 +0000", fields) + gap + message, oid)
 
 
 _TYPES = {each.type_name: each.type_num for each in (Blob, Commit, Tag, Tree)}

@@ -45,6 +45,10 @@ CHANGED_PATHS_BYTES_MAX = 1 << 20
 """Maximum size of the list of changed paths; enough for about 20,000."""
 _NAMES_VARIABLE = "SIXFOLD_GATEWAY_NAMES"  # importing it from the gateway would slow every command down
 _HEADS = "refs/heads/"
+_PART_BYTES_MAX = 250
+"""Maximum length of a part of a ref's name. It is a file name, to which git adds `.lock`."""
+_DATE_S_MAX = 253_402_300_799
+"""The end of the year 9999. Git accepts later dates, but `datetime` does not."""
 
 
 class CommitInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -85,7 +89,7 @@ class GitRepositories:
     async def create(self, name: str, *, branch: str = "main", fast_forward_only: bool = False) -> Path:
         """Creates an empty repository atomically and returns its folder. Raises RepositoryExistsError.
 
-        With `fast_forward_only`, the repository rejects pushes that delete a ref or are not a fast-forward.
+        With `fast_forward_only`, the repository rejects pushes that delete a branch or rewrite its history.
         """
         target = self._path(name)
         exists = self._exists(name)
@@ -337,7 +341,8 @@ def is_ref_name(ref: str) -> bool:
     It must also be UTF-8. Git does not require that, but events do.
     """
     is_utf8 = ref.encode(errors="replace").decode() == ref
-    return ref.startswith("refs/") and is_utf8 and check_ref_format(_encoded(ref))
+    is_short = max(map(len, ref.encode(errors="replace").split(b"/"))) <= _PART_BYTES_MAX
+    return ref.startswith("refs/") and is_utf8 and is_short and check_ref_format(_encoded(ref))
 
 
 def read_refs(path: Path, refs: Iterable[str]) -> dict[str, str]:
@@ -377,6 +382,10 @@ def _finish(partial: Path, target: Path, values: dict[str, str]) -> None:
             section, _, name = key.rpartition(".")
             file.write(f"[{section}]\n\t{name} = {value}\n")
     _give_id(partial)
+    for name in ("HEAD", "config"):  # `git init` does not sync them
+        with (partial / name).open("rb") as written:
+            os.fsync(written.fileno())
+    content_store.sync_folder(partial)
     partial.rename(target)
 
 
@@ -396,7 +405,7 @@ def _info(commit: Commit) -> CommitInfo:
     return CommitInfo(
         commit=commit.id.decode(),
         author=(commit.author or b"").decode(errors="replace"),
-        authored_at_ms=int(commit.author_time or 0) * 1000,
+        authored_at_ms=min(int(commit.author_time or 0), _DATE_S_MAX) * 1000,
         subject=(commit.message or b"").decode(errors="replace").strip().partition("\n")[0],
         parents=[parent.decode() for parent in commit.parents],
     )
