@@ -286,7 +286,7 @@ async def _actions(view: View, pull: Any, approvers: Sequence[str], *, is_ready:
         actions.append(offer(label, lambda _: call("UpdatePullRequestApprovalState", **given)))
 
     async def merge(operation: str, _text: str) -> None:
-        await call(operation, repositoryName=name, sourceCommitId=source)
+        await call(operation, repositoryName=name, sourceCommitId=source, conflictDetailLevel="LINE_LEVEL")
 
     for label, operation in _MERGES.items() if is_ready else ():
         if await _may(view, operation, name, destination):

@@ -20,6 +20,7 @@ from sixfold_events.types.git import CommitStatusPosted
 from sixfold_functions.catalog import Change, Document, Documents
 from sixfold_functions.git import client, merge, object_database, reflog
 from sixfold_functions.git.review import approval_rules, protection, statuses
+from sixfold_functions.git.storage import packing
 
 KIND, EVENT_KIND = "pull-request", "pull-request-event"
 """Kinds of the catalog entries. Their keys are `<id>` and `<id>/<number>`."""
@@ -317,6 +318,7 @@ async def keep(repositories: client.GitRepositories, repository: str, *commits: 
     refs = {f"{protection.HIDDEN}keep/{commit}": commit for commit in commits if commit}
     commands = "".join(f"update {ref} {oid}\n" for ref, oid in refs.items() if not repositories.ref(repository, ref))
     if commands:
+        packing.remove_stale_ref_locks(repositories.path(repository), refs)
         options = ("-c", "core.logAllRefUpdates=false")
         await repositories.run(repository, *options, "update-ref", "--stdin", stdin=commands.encode())
 
