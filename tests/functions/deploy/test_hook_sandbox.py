@@ -16,6 +16,7 @@ from tests.functions.deploy.local_system import System, hooks, pid_in, running_s
 from tests.support import leftovers, users
 from tests.support.waiting import eventually
 
+from sixfold.errors import SixfoldError
 from sixfold_functions import sandbox
 from sixfold_functions.deploy.agent import hook_script
 from sixfold_functions.deploy.agent.service import folder_of
@@ -149,6 +150,16 @@ async def test_no_link_that_a_hook_leaves_leads_the_agent_out(system: System) ->
 async def test_where_bubblewrap_does_not_work_hooks_run_all_the_same(system: System, bubblewrap_fails: None) -> None:
     await system.start_agent("i-1", local=True)
     assert (await system.deploy("d1", hooks(AfterInstall='touch "$HOME/here"'))).status == "Succeeded"
+
+
+def test_no_hook_runs_without_the_sandbox_that_an_earlier_one_had(
+    tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    run_hook(tmp_path, "true")
+    request.getfixturevalue("bubblewrap_fails")
+    request.addfinalizer(sandbox.missing.cache_clear)
+    with pytest.raises(SixfoldError, match="earlier scripts had a sandbox"):
+        run_hook(tmp_path, "true")
 
 
 async def test_runas_leads_no_hook_out_of_the_sandbox(system: System, tmp_path: Path) -> None:

@@ -23,7 +23,7 @@ from sixfold.errors import SixfoldError
 from sixfold_functions.deploy.agent import messages
 from sixfold_functions.deploy.agent.state_folder import Folder, pinned
 from sixfold_functions.deploy.revision.appspec import Script
-from sixfold_functions.sandbox import ask_to_end, describe_exit, wrapper
+from sixfold_functions.sandbox import ask_to_end, describe_exit, missing, wrapper
 
 TAIL_BYTES = messages.LOG_TAIL_BYTES_MAX
 LOG_BYTES_MAX = 8 << 20
@@ -173,8 +173,16 @@ def sandbox_of(data_dir: Path, folder: Folder, archive: Path, environment: Mappi
     """Returns the command prefix that runs a script in a sandbox, which hides `data_dir`; empty if there is no sandbox.
 
     The script can write to `archive` (the folder with the revision's files), and to the instance's root, home and /tmp
-    folders.
+    folders. Raises SixfoldError if the sandbox does not work, but has worked for an earlier script of this system.
     """
+    # A process that an earlier script left running can make the check of the sandbox fail, for example by a signal.
+    mark = folder.path.parent / ".sandboxed"
+    if not (reason := missing()):
+        mark.touch()
+    elif mark.exists():
+        raise SixfoldError(
+            f"earlier scripts had a sandbox, but now {reason}. To run scripts without one, delete {mark}"
+        )
     for each in (folder.home, folder.temporary):
         each.mkdir(mode=0o700, exist_ok=True)
     token = environment.get("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")
