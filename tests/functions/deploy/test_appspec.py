@@ -162,6 +162,11 @@ def test_the_appspec_is_the_named_one_else_one_of_the_usual_names(tmp_path: Path
     assert bundle.inspect(path, wanted).spec.file == present
 
 
+def test_the_named_appspec_is_found_among_many(tmp_path: Path) -> None:
+    path = packed(tmp_path / "a.tar.gz", *(member(f"{each}/appspec.yml", HEAD) for each in range(10)))
+    assert bundle.inspect(path, "9/appspec.yml").spec.file == "9/appspec.yml"
+
+
 REFUSED = [
     ([member("../evil", b"x")], "path '../evil'"),
     ([member("/etc/evil", b"x")], "path '/etc/evil'"),

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import tempfile
 import time
 from pathlib import Path
 from unittest import mock
 
 import pytest
 from tests.functions.deploy.local_system import written
+from tests.support import users
 
 from sixfold_functions.deploy.agent import installer
 from sixfold_functions.deploy.agent.state_folder import Folder, OutsideRootError, safe_name
@@ -71,6 +73,26 @@ def test_a_crash_leaves_no_files(folder: Folder, tmp_path: Path, made: int) -> N
         installer.install(folder, GROUP, spec(ALL), revision(tmp_path / "r1", "a", "sub/b", "sub/deep/c"))
     installer.install(folder, GROUP, spec(ALL), revision(tmp_path / "r2", "d"))
     assert tree(folder) == {"srv", "srv/web", "srv/web/d"}
+
+
+def test_neither_a_long_name_nor_a_link_of_a_hook_blocks_the_next_install(folder: Folder, tmp_path: Path) -> None:
+    installer.install(folder, GROUP, spec(ALL), revision(tmp_path / "r1", "logs/x", "a" * 255))
+    (folder.root / "srv/web/logs").rename(tmp_path / "outside")
+    (folder.root / "srv/web/logs").symlink_to(tmp_path / "outside")
+    installer.undo(folder, GROUP)
+    assert (tree(folder), (tmp_path / "outside/x").exists()) == (set(), True)
+
+
+def test_a_read_only_folder_does_not_block_the_next_install(user: str) -> None:
+    def twice() -> str:
+        with tempfile.TemporaryDirectory() as name:
+            (folder := Folder(Path(name, "instance"))).make()
+            closed = spec(ALL, "permissions:\n  - {object: /srv, mode: 555}\n")
+            for each in "ab":
+                installer.install(folder, GROUP, closed, revision(Path(name, each), each))
+            return max(tree(folder))
+
+    assert users.run_as(user, twice) == "srv/web/b"
 
 
 def test_a_torn_last_line_of_the_manifest_is_not_followed(folder: Folder) -> None:

@@ -1,7 +1,9 @@
 """Installs a revision on an instance (the step Install): creates folders, copies files and sets permissions.
 
-The whole plan is made and written to disk before the first change. Paths are absolute paths of the instance, below its
-root. Source for order, conflicts and manifest: aws-codedeploy-agent, installer.rb and install_instruction.rb.
+The files of the last revision are removed first. Then the whole plan is made and written to disk, before the first path
+is created. Paths are absolute paths of the instance, below its root.
+
+Source for order, conflicts and manifest: aws-codedeploy-agent, installer.rb and install_instruction.rb.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ import msgspec
 
 from sixfold.errors import SixfoldError
 from sixfold.files import private_files
-from sixfold_functions.deploy.agent.state_folder import Folder, pinned
+from sixfold_functions.deploy.agent.state_folder import Folder, OutsideRootError, pinned
 from sixfold_functions.deploy.revision.appspec import AppSpec, FileExists, Permission
 from sixfold_functions.policy import wildcards
 
@@ -206,7 +208,7 @@ def _with_stars(pattern: str) -> wildcards.Filled:
 # Removal is idempotent, and the old manifest is deleted only after everything in it is removed.
 
 _NEW = ".sixfold-new"
-"""Suffix of a file during the copy. It is renamed when it is complete."""
+"""Name of a file during the copy. It is renamed when it is complete."""
 
 
 def install(folder: Folder, group_id: str, spec: AppSpec, archive: Path) -> Plan:
@@ -234,18 +236,21 @@ def undo(folder: Folder, group_id: str) -> None:
     except FileNotFoundError:
         return
     # A last line without a newline is from an interrupted write; its path was not created.
-    for path in reversed(text.split("\n")[:-1]):
-        if not path:
-            continue
-        place = folder.root / path.lstrip("/")
-        # If the parent folder is missing, there is nothing to remove.
-        with contextlib.suppress(FileNotFoundError, NotADirectoryError), pinned(place.parent, folder.root) as parent:
+    places = [folder.root / path.lstrip("/") for path in text.split("\n")[:-1] if path]
+    # If a folder is missing, or a script has replaced it by a link that leads out, there is nothing to remove.
+    gone = contextlib.suppress(FileNotFoundError, NotADirectoryError, OutsideRootError)
+    for place in places:  # the AppSpec's permissions may have closed a folder to the agent
+        if os.path.isdir(place) and not os.path.islink(place) and not os.access(place, os.W_OK | os.X_OK):
+            with gone, contextlib.suppress(PermissionError), pinned(place, folder.root) as closed:
+                closed.chmod(closed.stat().st_mode | stat.S_IRWXU)
+    for place in reversed(places):
+        with gone, pinned(place.parent, folder.root) as parent:
             _remove(parent / place.name)
     manifest.unlink()
 
 
 def _remove(place: Path) -> None:
-    place.with_name(place.name + _NEW).unlink(missing_ok=True)
+    place.with_name(_NEW).unlink(missing_ok=True)
     if place.is_symlink() or not place.is_dir():
         place.unlink(missing_ok=True)
         return
@@ -273,7 +278,7 @@ def _carry_out(folder: Folder, archive: Path, instruction: Instruction) -> None:
 
 
 def _copy(source: Path, archive: Path, place: Path) -> None:
-    new = place.with_name(place.name + _NEW)
+    new = place.with_name(_NEW)
     new.unlink(missing_ok=True)
     with pinned(source.parent, archive) as folder:
         if (folder / source.name).is_symlink():

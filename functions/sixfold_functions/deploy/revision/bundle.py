@@ -18,8 +18,6 @@ from sixfold_functions.deploy.revision import appspec
 
 DOWNLOAD_BYTES_MAX = 1 << 30
 """Maximum size of the compressed artifact. CodePipeline accepts Git sources of up to 1 GB."""
-_SPECS_MAX = 8
-"""Maximum number of AppSpec candidates that `inspect` keeps in memory before it chooses one."""
 
 
 @dataclass(frozen=True)
@@ -61,13 +59,15 @@ def inspect(path: Path, spec_name: str) -> Contents:
     names: set[str] = set()
     specs: dict[str, bytes] = {}
     wanted = ("/".join(archive.parts_of(spec_name)), *appspec.FILE_NAMES)
+    tops: set[str] = set()
     with archive.members_of(path) as members:
         for member, name, open_content in members:
             names.add(name)
             names.update(str(parent) for parent in PurePosixPath(name).parents if str(parent) != ".")
-            if member.isreg() and _stripped(name, wanted) is not None and len(specs) < _SPECS_MAX:
+            top, _, below = name.partition("/")
+            tops.add(top)
+            if member.isreg() and (name in wanted or (below in wanted and len(tops) == 1)):
                 specs[name] = _read(member, open_content)
-    tops = {name.partition("/")[0] for name in names}
     for prefix in ("", f"{next(iter(tops))}/" if len(tops) == 1 else ""):
         for spec in wanted:
             if prefix + spec in specs:
@@ -80,11 +80,6 @@ def inspect(path: Path, spec_name: str) -> Contents:
     raise ArchiveError(
         f"{spec_name} is not in the artifact, which contains {_some(names)}; add an AppSpec at its top level"
     )
-
-
-def _stripped(name: str, wanted: tuple[str, ...]) -> str | None:
-    """Returns the path in `wanted` that equals `name`, or `name` without its first folder; None if there is none."""
-    return next((each for each in (name, name.partition("/")[2]) if each in wanted), None)
 
 
 def _read(member: tarfile.TarInfo, open_content: Callable[[], IO[bytes]]) -> bytes:
