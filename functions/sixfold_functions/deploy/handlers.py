@@ -56,6 +56,8 @@ The margin leaves time to end these instances after a timeout, before the functi
 """
 TASKS_MAX = 32
 """Number of groups for which `deploy.task` works at the same time."""
+ALARM_CHECK_AGE_MS_MAX = 30_000
+"""Older requests to check alarms are skipped, or slow queries would pile up. A running deployment sends new ones."""
 _IDENTIFIER = re.compile(r"[A-Za-z0-9.@_:-]{1,200}")
 _NO_GROUP = "invalid"
 """The group id of requests that cannot be accepted."""
@@ -261,6 +263,8 @@ async def task(event: PreparationRequested | AlarmCheckRequested | RetirementReq
     if isinstance(event, RetirementRequested):
         await _retire(event, ctx)
     elif isinstance(event, AlarmCheckRequested):
+        if clocks.now_ms(ctx.clock) - ctx.record.timestamp_ms > ALARM_CHECK_AGE_MS_MAX:
+            return
         if reason := await alarms.reason_to_stop(ctx.process, event.alarms, ignore_errors=event.ignore_errors):
             ctx.emit(
                 DeploymentSignalled(

@@ -204,7 +204,7 @@ class AgentCommandQueue:
     def __init__(self, process: Process) -> None:
         self._process = process
         self._commands: dict[str, dict[int, AgentCommandIssued]] = {}
-        """For each instance, its commands by offset, as long as they have not expired."""
+        """For each instance, its commands by offset. Expired ones are dropped when it gets its next command."""
         self._artifacts: dict[str, dict[str, tuple[str, int]]] = {}
         """For each instance and deployment: the artifact to download and the time of the command. Oldest first."""
         self._arrivals: dict[str, asyncio.Event] = {}

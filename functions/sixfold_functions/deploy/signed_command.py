@@ -126,7 +126,8 @@ def private_key(path: Path) -> Ed25519PrivateKey:
         raise SigningKeyError(str(error)) from error
     except ValueError as error:
         raise SigningKeyError(
-            f"{path} is not a valid private key: {error}; delete it and restart to create a new one"
+            f"{path} is not a valid private key: {error}; delete it and {PUBLIC_NAME}, restart to create a new pair, "
+            f"and copy the new {PUBLIC_NAME} to agents on other machines"
         ) from error
     if not isinstance(key, Ed25519PrivateKey):
         raise SigningKeyError(f"{path} holds a {type(key).__name__}, expected an Ed25519 private key")

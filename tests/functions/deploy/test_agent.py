@@ -15,6 +15,7 @@ import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
@@ -31,6 +32,8 @@ from sixfold.publisher import Publisher
 from sixfold.supervisor import entrypoint, plan
 from sixfold_events.types.deploy import AgentCommandIssued, DeploymentStepReported, Step
 from sixfold_functions.deploy import model, routes, signed_command
+from sixfold_functions.deploy.agent import agent
+from sixfold_functions.deploy.agent.gateway_client import UnreachableError
 from sixfold_functions.deploy.agent.state_folder import REVISIONS_MAX
 from sixfold_functions.deploy.capability import capability
 
@@ -367,6 +370,16 @@ async def test_a_second_agent_does_not_start_in_the_folder_of_another(one: Syste
     done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
     assert done.returncode == 1
     assert done.stderr.startswith(f"error: another agent (pid {one.agents['i-1'].pid}) uses ")
+
+
+async def test_after_a_failed_poll_the_agent_asks_for_all_commands_because_a_restore_lowers_offsets() -> None:
+    answers = [([{"position": 7}], False), UnreachableError("away"), EOFError]
+    with mock.patch.object(agent, "Connection") as connection, mock.patch.object(agent, "backoff_s", return_value=0):
+        (poll := connection.return_value.commands).side_effect = answers
+        polling = agent.Agent(mock.Mock(), log=mock.Mock(), ready=mock.Mock())
+        with mock.patch.object(polling, "_receive"), pytest.raises(EOFError):
+            polling._poll()
+    assert [each.args[0] for each in poll.call_args_list] == [-1, 7, -1]
 
 
 async def test_the_agent_waits_with_a_small_part_of_the_standard_library_alone() -> None:

@@ -17,7 +17,8 @@ from tests.clients.cases import REGION
 from tests.functions.deploy.cloud import Cloud, refusal, unique
 from tests.runtime.cli.commands import Sixfold
 
-from sixfold_functions.deploy import alarms
+from sixfold_events.types.deploy import AlarmCheckRequested
+from sixfold_functions.deploy import alarms, handlers
 
 ON, OFF = "vector(1)", "vector(1) < 0"
 NOBODY = "http://127.0.0.1:1"
@@ -86,6 +87,14 @@ def test_a_server_that_never_answers_is_given_up(cloud: Cloud, monkeypatch: pyte
     with socket.create_server(("127.0.0.1", 0)) as server:
         silent = alarms.with_query(alarms.new_alarm("a", 0), f"http://127.0.0.1:{server.getsockname()[1]}", ON)
         assert "did not answer within" in cloud.loop.call(alarms.state_of, cloud.system.process, silent).reason
+
+
+@pytest.mark.parametrize(("age_s", "checks"), [(10, 1), (60, 0)])
+async def test_checks_that_have_piled_up_are_skipped(age_s: int, checks: int) -> None:
+    ctx = mock.Mock(clock=mock.Mock(now=lambda: age_s), record=mock.Mock(timestamp_ms=0))
+    with mock.patch.object(alarms, "reason_to_stop", return_value="") as check:
+        await handlers.task(AlarmCheckRequested(group_id="g", deployment_id="d", alarms=[], ignore_errors=True), ctx)
+    assert check.call_count == checks
 
 
 def test_a_running_deployment_stops_when_its_alarms_query_gets_a_result(cloud: Cloud, prometheus: str) -> None:

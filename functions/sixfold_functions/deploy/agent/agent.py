@@ -321,7 +321,7 @@ class Agent:
                 for envelope in envelopes:
                     self._receive(envelope, role)
             except (GatewayError, ChildProcessError) as error:
-                failures += 1
+                after, failures = -1, failures + 1  # the system may come back from a restore, with lower offsets
                 self._back_off("cannot receive commands", error, failures)
             else:
                 after, failures = max([after, *(each["position"] for each in envelopes)]), 0
