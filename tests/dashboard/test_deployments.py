@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 from tests.dashboard.pages import look, offered, send, token_of
 from tests.functions.kms.local_system import running_system
@@ -11,7 +12,7 @@ from tests.support import buses
 
 from sixfold.publisher import Publisher
 from sixfold_events.types.deploy import DeploymentChanged, DeploymentSignalled
-from sixfold_functions.deploy import catalog
+from sixfold_functions.deploy import catalog, client
 from sixfold_functions.deploy.capability import capability
 
 BLUE_GREEN = {"blue_green": True}
@@ -39,7 +40,7 @@ async def test_the_buttons_of_deployments_do_what_they_say(tmp_path: Path) -> No
             return f"deployments?id=d-{number}"
 
         for number, (status, fields, signals) in enumerate(RUNNING, 1):
-            page = await page_of(number, status, **fields)
+            page = await page_of(number, status, group_id="busy", **fields)
             buttons = offered(await look(system, page, operator))
             assert buttons.keys() == signals.keys(), (status, fields)
             for label, action in buttons.items():
@@ -49,10 +50,15 @@ async def test_the_buttons_of_deployments_do_what_they_say(tmp_path: Path) -> No
 
         application = ("application", "web", catalog.new_application("web", "web", 0))
         await catalog.write(system.process, application, ("group", "old", catalog.new_group("web", "live", "old")))
-        await page_of(10, "Succeeded")
-        page = await page_of(11, "Succeeded", revision="bad")
-        await page_of(12, "Succeeded", revision="bad", creator="join")
+        overwritten = '{"revisionType": "S3", "s3Location": {"bucket": "b", "key": "web.zip", "bundleType": "zip"}}'
+        await page_of(10, "Succeeded", artifact="a" * 64, appspec="web.yml", location=overwritten)
+        page = await page_of(11, "Succeeded", artifact="b" * 64, location=overwritten)
+        await page_of(12, "Succeeded", artifact="b" * 64, creator="join")
         click = {"action": offered(await look(system, page, operator))["Roll back"]}
+        with mock.patch.object(client, "create") as create:
+            (await send(system, "POST", f"pages/{page}", operator, click)).raise_for_status()
+        wanted = create.call_args.args[1]
+        assert ("a" * 64 in wanted.location, wanted.revision, wanted.appspec) == (True, "good", "web.yml")
         await catalog.write(
             system.process, ("group", "old", None), ("group", "new", catalog.new_group("web", "live", "new"))
         )

@@ -284,7 +284,12 @@ def test_an_instances_address_is_checked_and_its_deregistration_revokes_its_cred
     eleven = [{"Key": str(each)} for each in range(11)]
     assert refusal(add, instanceNames=[name], tags=eleven)[0] == "TagLimitExceededException"
     add(instanceNames=[name], tags=[{"Key": "Address", "Value": "10.0.0.7"}, {"Key": "fleet", "Value": "other"}])
-    assert cloud.loop.call(catalog.read, process).all("instance")[name]["fleet"] == "own"
+    stored = cloud.loop.call(catalog.read, process).all("instance")[name]
+    assert stored["fleet"] == "own"
+    cloud.loop.call(lambda: catalog.write(process, ("instance", name, {**stored, "launchedFor": "d-1"})))
+    remove = cloud.api.remove_tags_from_on_premises_instances
+    assert refusal(remove, instanceNames=[name], tags=[{"Key": "Address"}])[0] == "InvalidTagException"
+    cloud.loop.call(lambda: catalog.write(process, ("instance", name, stored)))
     cloud.api.deregister_on_premises_instance(instanceName=name)
     assert credentials.find(cloud.system.data_dir, kind=registration.KIND, name=name) is None
 

@@ -76,7 +76,8 @@ async def _create(request: Request) -> Result:
         options=encoded({member: given[member] for member in _OPTIONS if member in given}),
     )
     # A pipeline names its revision by the commit, and may have the AppSpec elsewhere. Hooks rely on both.
-    if same := next((each for each in deployments if each.appspec and revisions.location_of(each) == location), None):
+    alike = (x for x in deployments if location in (revisions.location_of(x), revisions.artifact_location_of(x)))
+    if same := next((each for each in alike if each.appspec), None):
         wanted = replace(wanted, revision=same.revision, appspec=same.appspec)
     async with groups.locked(request, [group]):
         # Another call may have deleted the group or created a deployment in the meantime.

@@ -134,6 +134,15 @@ async def _named(request: Request) -> list[Document]:
     return [await _existing(request, name) for name in names]
 
 
+def _retagged(instance: Document, changed: Document) -> catalog.Change:
+    """Returns the change that stores an instance with other tags. Raises AwsError if its address must not change."""
+    before, after = (catalog.tag_of(each, catalog.ADDRESS_TAG) for each in (instance, changed))
+    if "launchedFor" in instance and after != before:  # the fleet's stop command gets this address
+        message = f"Sixfold started {instance['instanceName']}, so its tag {catalog.ADDRESS_TAG} cannot be changed"
+        raise AwsError("InvalidTagException", message)
+    return "instance", instance["instanceName"], changed
+
+
 async def _add_tags(request: Request) -> Result:
     changes: list[catalog.Change] = []
     for instance in await _named(request):
@@ -145,11 +154,7 @@ async def _add_tags(request: Request) -> Result:
             raise AwsError(
                 "InvalidTagException", f"The tag {catalog.ADDRESS_TAG} is {address!r}; expected an IP address"
             )
-        if "launchedFor" in instance and address != catalog.tag_of(instance, catalog.ADDRESS_TAG):
-            # The fleet's stop command gets this address.
-            message = f"Sixfold started {instance['instanceName']}, so its tag {catalog.ADDRESS_TAG} cannot be changed"
-            raise AwsError("InvalidTagException", message)
-        changes.append(("instance", instance["instanceName"], changed))
+        changes.append(_retagged(instance, changed))
     await request.commit(*changes)
     return {}
 
@@ -161,7 +166,7 @@ async def _remove_tags(request: Request) -> Result:
     changes: list[catalog.Change] = []
     for instance in named:
         kept = [each for each in instance["tags"] if unwanted.get(each["Key"]) not in ("", each.get("Value", ""))]
-        changes.append(("instance", instance["instanceName"], {**instance, "tags": kept}))
+        changes.append(_retagged(instance, {**instance, "tags": kept}))
     await request.commit(*changes)
     return {}
 

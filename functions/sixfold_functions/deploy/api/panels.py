@@ -110,7 +110,7 @@ async def _rollback(view: View, history: client.History, deployment: DeploymentC
     own = deployment.deployment_id
     if revisions.is_repair(deployment) or newest_first[0].deployment_id != own:
         return []
-    good = next((x for x in newest_first if x.status == model.SUCCEEDED and x.revision != deployment.revision), None)
+    good = next((x for x in newest_first if x.status == model.SUCCEEDED and x.artifact != deployment.artifact), None)
     # The call names the group. If it was deleted, another group may have its name.
     has_group = deployment.group_id in (await catalog.read(view.process)).all("group")
     if good is None or not has_group or not await _may(view, "CreateDeployment", deployment):
@@ -122,7 +122,7 @@ async def _rollback(view: View, history: client.History, deployment: DeploymentC
         "CreateDeployment",
         applicationName=application,
         deploymentGroupName=group,
-        revision=revisions.location_of(good),
+        revision=revisions.artifact_location_of(good),
         description=f"Rolls back {own}",
         ignoreApplicationStopFailures=True,
     )

@@ -71,6 +71,11 @@ def location_of(deployment: DeploymentChanged) -> Document:
     """
     if deployment.location:
         return dict(json.loads(deployment.location))
+    return artifact_location_of(deployment)
+
+
+def artifact_location_of(deployment: DeploymentChanged) -> Document:
+    """Returns the `RevisionLocation` of a deployment's artifact in the bucket `sixfold`, where it never changes."""
     return {"revisionType": "S3", "s3Location": {"bucket": "sixfold", "key": deployment.artifact, "bundleType": "tgz"}}
 
 
