@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import msgspec
 
@@ -20,7 +20,7 @@ from sixfold_events.types.pipeline import (
     PipelineTriggered,
 )
 from sixfold_functions.pipeline import catalog, topics
-from sixfold_functions.pipeline.model import Execution, Pipeline
+from sixfold_functions.pipeline.model import SKIPPED, SUCCEEDED, Execution, Pipeline, StageRun
 
 ANSWER_S = 30.0
 """How long `send` waits for the pipeline functions."""
@@ -79,6 +79,28 @@ class History:
         """Returns the executions of a pipeline, newest first."""
         found = [msgspec.json.decode(each, type=Execution) for each in self._executions.get(pipeline, {}).values()]
         return sorted(found, key=lambda each: -each.number)
+
+    def rollback_filter(self, pipeline: str, stage: str) -> Callable[[Execution], bool]:
+        """Returns a test for the executions to which a rollback of `stage` can go. The newest one is the usual target.
+
+        They succeeded in the stage before the execution that last ran it, and are of the same branch.
+        """
+
+        def status(each: Execution) -> str:
+            return each.stages.get(stage, StageRun(status=SKIPPED)).status
+
+        latest = self.execution(pipeline, self.pipeline(pipeline).latest.get(stage, ""))
+        if latest and status(latest) == SKIPPED:
+            latest = next((each for each in self.executions(pipeline) if status(each) != SKIPPED), latest)
+        while latest and latest.rollback_to:  # a second rollback goes further back
+            latest = self.execution(pipeline, latest.rollback_to)
+
+        def fits(each: Execution) -> bool:
+            is_earlier = latest is None or (each.number < latest.number and not each.rollback_to)
+            is_alike = latest is None or each.series == latest.series
+            return is_earlier and is_alike and status(each) == SUCCEEDED
+
+        return fits
 
     def active(self) -> Iterator[Execution]:
         """Yields each execution that has not ended yet, for all pipelines."""

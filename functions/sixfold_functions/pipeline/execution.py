@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Mapping
+from typing import TypeVar
 
 import msgspec
 
@@ -88,8 +89,9 @@ EXECUTION_BYTES_MAX = 650_000
 WORK_BYTES_MAX = 16 << 20
 """Maximum size of all work that one event starts. A function's outputs are stored together, and have a limit."""
 STAGES_KNOWN_MAX = 300
-"""Maximum entries in `Pipeline.latest` and in `Pipeline.succeeded`. Each commit can add stages with new names."""
+"""Maximum entries in each of `Pipeline.latest`, `entered` and `succeeded`. Each commit can add stages with new names."""
 SUMMARY_CHARS_MAX = 2048
+_T = TypeVar("_T")
 _COMMIT_STATES = {IN_PROGRESS: "pending", "Stopping": "pending", SUCCEEDED: "success", FAILED: "failure"}
 _STAGE_STATUS = {Phase.FAILED: FAILED, Phase.STOPPING: "Stopping", Phase.STOPPED: "Stopped"}
 
@@ -147,14 +149,15 @@ class Machine:
         execution.phase = new = TRANSITIONS[old, cause]
         execution.changed_at_ms = self.now_ms
         if cause is Cause.ADMITTED:
-            _remember(self.pipeline.latest, execution.stage.name, execution)
+            _remember(self.pipeline.latest, execution.stage.name, execution.id)
+            _remember(self.pipeline.entered, execution.place, execution.number)
             execution.stages.setdefault(execution.stage.name, StageRun())
             self._set_stage(execution, IN_PROGRESS)
         elif new in (Phase.WAITING, Phase.SUCCEEDED) and old in model.WORKING:
             if old is Phase.VERIFYING:
-                _remember(self.pipeline.succeeded, execution.stage.name, execution)
+                _remember(self.pipeline.succeeded, execution.stage.name, execution.id)
                 if execution.in_file and execution.stage.can_roll_back:
-                    _remember(self.pipeline.succeeded, f"{execution.stage.name}/{execution.series}", execution)
+                    _remember(self.pipeline.succeeded, f"{execution.stage.name}/{execution.series}", execution.id)
             self._set_stage(execution, SUCCEEDED if old is Phase.VERIFYING else model.SKIPPED)
             execution.position += new is Phase.WAITING
         elif new is Phase.WAITING:
@@ -411,7 +414,7 @@ class Machine:
     def post_status(self, execution: Execution) -> None:
         """Publishes the execution's status as the commit status of the git commit that started it.
 
-        The commit status stays pending while another execution runs for the same commit.
+        While another execution runs for the same commit, only `pending` and `failure` are posted.
         """
         origin = execution.origin
         if origin is None or execution.rollback_to:
@@ -473,9 +476,9 @@ def size_of(value: object) -> int:
     return len(msgspec.json.encode(msgspec.json.encode(value).decode()))
 
 
-def _remember(known: dict[str, str], key: str, execution: Execution) -> None:
+def _remember(known: dict[str, _T], key: str, value: _T) -> None:
     known.pop(key, None)
-    known[key] = execution.id
+    known[key] = value
     if len(known) > STAGES_KNOWN_MAX:
         del known[next(iter(known))]
 

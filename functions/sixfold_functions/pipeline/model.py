@@ -20,6 +20,8 @@ ACTION, BEFORE_ENTRY, ON_SUCCESS, ON_FAILURE = "ACTION", "BEFORE_ENTRY", "ON_SUC
 GIT_PROVIDERS = ("CodeCommit", "CodeStarSourceConnection", "GitHub")
 BUILD_PROVIDERS = ("CodeBuild", "Commands")
 LAMBDA_PROVIDERS = ("Lambda", "LambdaInvoke")
+VALUE_PREFIX = "SIXFOLD_VALUE_"
+"""Prefix of the environment variables that take the place of `#{…}` in the commands of a build."""
 DECLARATION_BYTES_MAX = 200_000
 """Maximum size of a declaration as JSON. Each execution has a copy, and must fit into one record."""
 _IDS = uuid.UUID("5b1f0c1e-6f0d-4c5e-9a55-51f0d0c0de00")
@@ -28,6 +30,11 @@ _IDS = uuid.UUID("5b1f0c1e-6f0d-4c5e-9a55-51f0d0c0de00")
 def derived_id(*parts: object) -> str:
     """Returns a UUID that is the same for the same parts, so that a repeated event starts nothing twice."""
     return str(uuid.uuid5(_IDS, "\0".join(map(str, parts)).encode(errors="replace").decode()))
+
+
+def is_inline_buildspec(text: str) -> bool:
+    """Returns whether a value of `BuildspecOverride` is the buildspec itself, and not its path."""
+    return "\n" in text or text.lstrip().startswith("{")
 
 
 # Declarations.
@@ -366,6 +373,11 @@ class Execution(msgspec.Struct, kw_only=True, omit_defaults=True):
         """The stage that the execution waits for, is in, or has ended in."""
         return self.declaration.stages[self.position]
 
+    @property
+    def place(self) -> str:
+        """An id of the execution's current stage and its lane. It is short, although the name of a ref can be long."""
+        return derived_id(self.stage.name, self.lane)
+
     def run(self, run_id: str) -> Run | None:
         """Returns the run of an action or a rule that has the id `run_id`, or None."""
         return next((each for each in self.runs if each.id == run_id), None)
@@ -405,6 +417,8 @@ class Pipeline(msgspec.Struct, kw_only=True, omit_defaults=True):
     """Ids of the executions that have not ended, in queue order."""
     latest: dict[str, str] = {}
     """The execution that last entered each stage."""
+    entered: dict[str, int] = {}
+    """For each stage and lane, the number of the execution that last entered it. The keys are `Execution.place`."""
     succeeded: dict[str, str] = {}
     """The execution that last succeeded in each stage. A stage that can roll back also has keys `<stage>/<series>`."""
     disabled: dict[str, Disabled] = {}

@@ -101,19 +101,12 @@ async def _stage_actions(view: View, name: str, state: Any, *, is_source: bool) 
         await _may(view, "RollbackStage", name, stage) and await _may(view, "ListPipelineExecutions", name)
     ):
         return actions
-    wanted: dict[str, Any] = {
-        "pipelineName": name,
-        "maxResults": 10,
-        "filter": {"succeededInStage": {"stageName": stage}},
-    }
-    good = (await view.call("codepipeline", "ListPipelineExecutions", **wanted))["pipelineExecutionSummaries"]
-    earlier = (
-        each for each in good if each["pipelineExecutionId"] != execution and each["executionType"] == "STANDARD"
-    )
-    if (target := next(earlier, None)) is not None:
-        back = functools.partial(call, "RollbackStage", targetPipelineExecutionId=target["pipelineExecutionId"])
-        question = f"Run {stage} of {name} again with the artifacts of “{_subject(target)}”?"
-        about = f"{stage} {execution} {target['pipelineExecutionId']}"
+    known = await client.history(view.process)
+    if target := next(filter(known.rollback_filter(name, stage), known.executions(name)), None):
+        back = functools.partial(call, "RollbackStage", targetPipelineExecutionId=target.id)
+        subject = target.runs[0].summary.partition("\n")[0][:100] or target.id[:8]
+        question = f"Run {stage} of {name} again with the artifacts of “{subject}”?"
+        about = f"{stage} {execution} {target.id}"
         actions.append(view.action("Roll back", lambda _: back(), about=about, confirm=question))
     return actions
 

@@ -251,7 +251,8 @@ def _in_stage(machine: Machine, request: PipelineSignalled) -> Execution | None:
     if execution is None or not execution.declaration.stages or execution.stage.name != request.stage:
         return None
     latest = machine.executions.get(machine.pipeline.latest.get(request.stage, ""), execution)
-    is_replaced = latest.number > execution.number and latest.lane == execution.lane
+    number = latest.number if latest.lane == execution.lane else machine.pipeline.entered.get(execution.place, 0)
+    is_replaced = number > execution.number
     if machine.is_outdated(execution) or (is_replaced and execution.declaration.execution_mode != "PARALLEL"):
         return None
     return execution

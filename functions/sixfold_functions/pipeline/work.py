@@ -90,11 +90,7 @@ class _Resolver:
         self._passed: list[EnvironmentVariable] = []
 
     def action(self, action: Action) -> Action:
-        configuration = {
-            # CodeBuild's EnvironmentVariables is JSON. A quote in a value must not end its string.
-            key: REFERENCE.sub(self._json if key == "EnvironmentVariables" else self._value, text)
-            for key, text in action.configuration.items()
-        }
+        configuration = {key: self._setting(action, key, text) for key, text in action.configuration.items()}
         commands = [REFERENCE.sub(self._shell, each) for each in action.commands]
         environment = {
             **{name: value for name, value in self._own.items() if ENVIRONMENT_NAME.fullmatch(name)},
@@ -104,6 +100,17 @@ class _Resolver:
         return msgspec.structs.replace(
             action, configuration=configuration, commands=commands, environment_variables=listed
         )
+
+    def _setting(self, action: Action, key: str, text: str) -> str:
+        if key == "EnvironmentVariables":  # it is JSON, and a quote in a value must not end its string
+            return REFERENCE.sub(self._json, text)
+        is_buildspec = (action.provider, key) == ("CodeBuild", "BuildspecOverride")
+        if is_buildspec and model.is_inline_buildspec(text):
+            return REFERENCE.sub(self._shell, text)
+        resolved = REFERENCE.sub(self._value, text)
+        if is_buildspec and model.is_inline_buildspec(resolved):
+            raise UnresolvedError(f"expected a path from the variables in {key}, found the text of a buildspec")
+        return resolved
 
     def _value(self, found: re.Match[str]) -> str:
         value = self._namespaces.get(found[1], {}).get(found[2])
@@ -125,7 +132,7 @@ class _Resolver:
         """
         if found[1] not in self._namespaces:
             return found[0]  # for example Ruby's own syntax
-        name = f"SIXFOLD_VALUE_{len(self._passed) + 1}"
+        name = f"{model.VALUE_PREFIX}{len(self._passed) + 1}"
         self._passed.append(EnvironmentVariable(name=name, value=self._value(found)))
         return f"${{{name}}}"
 

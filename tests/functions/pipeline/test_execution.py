@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import pickle
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
@@ -23,9 +24,11 @@ from sixfold_events.types.pipeline import (
     Origin,
     PipelineDefined,
     PipelineSignalled,
+    PipelineStatusChanged,
     PipelineTriggered,
 )
-from sixfold_functions.pipeline import definition, execution, model, requests
+from sixfold_functions.pipeline import client, definition, execution, model, requests
+from sixfold_functions.pipeline.build import buildspec
 from sixfold_functions.pipeline.execution import Machine
 from sixfold_functions.pipeline.model import Execution, Pipeline, Run, Work
 
@@ -132,6 +135,11 @@ CASES = [
     (PLAIN, "push; 1 make Abandoned; 1 make", "Failed build"),
     (PLAIN, "push; !StageNotRetryable retry 1 build; !StageNotFound retry 1 no", "Running build make"),
     (PLAIN, "push; 1 make Failed; push; !StageNotRetryable retry 1 build", "Failed build, Running build make"),
+    (
+        PLAIN,
+        "push; 1 make Failed; push; 2 make; push dev; !StageNotRetryable retry 1 build",
+        "Failed build, Running deploy ship, Running build make",
+    ),
     (PLAIN, "push; 1 make Failed; push dev; retry 1 build", "Waiting build, Running build make"),
     (PLAIN, "push; stop 1; !DuplicatedStopRequest stop 1", "Stopping build make"),
     (PLAIN, "push; stop 1; 1 make; !PipelineExecutionNotStoppable stop 1", "Stopped build"),
@@ -254,6 +262,28 @@ def test_variables_reach_later_actions_and_commands_get_them_only_through_the_en
     assert found == {"LEVEL": "debug", "TAG": "v1-debug", "SIXFOLD_VALUE_1": "$(date)"}
     line.do("1 last; push; 2 make")
     assert line[2].reason == "build/last: #{make.TAG} has no value; the variables in make are: none"
+
+
+def test_a_commit_message_becomes_neither_a_command_of_an_inline_buildspec_nor_the_buildspec() -> None:
+    def pushed(text: str) -> Line:
+        rule = f"{{provider: CodeBuild, configuration: {{BuildspecOverride: '{text}'}}}}"
+        (line := Line(yaml(ship=f"before_entry: {{rules: [{rule}]}}"))).push(message="{$(date)}")
+        line.do("1 make")
+        return line
+
+    said = '"#{source.CommitMessage}"'
+    text = f"{{version: 0.2, env: {{variables: {{A: {said}}}}}, phases: {{build: {{commands: [{said}]}}}}}}"
+    spec = buildspec.of_action(pushed(text).work().action, model.BuildOptions(), lambda _: b"")
+    assert (spec.phases[0].commands, spec.variables["A"]) == (("${SIXFOLD_VALUE_2}",), "{$(date)}")
+    assert "expected a path" in pushed("#{source.CommitMessage}")[1].reason
+
+
+def test_a_rollback_goes_back_from_the_last_execution_that_did_not_skip_the_stage() -> None:
+    line, known = Line(SKIP), client.History(mock.Mock())
+    line.do("push; 1 make; 1 check; 1 ship; push; 2 make; 2 check; 2 ship; push dev; 3 make; 3 check Failed")
+    for entry, state in {"web": line.machine.pipeline, **{f"web/{line[n].id}": line[n] for n in (1, 2, 3)}}.items():
+        known._apply(PipelineStatusChanged(entry=entry, document=msgspec.json.encode(state).decode()))
+    assert list(filter(known.rollback_filter("web", "deploy"), known.executions("web"))) == [line[1]]
 
 
 @pytest.mark.parametrize(

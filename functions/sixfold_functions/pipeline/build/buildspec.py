@@ -19,9 +19,11 @@ from sixfold import errors
 from sixfold.files import yaml_document
 from sixfold.files.yaml_document import Value
 from sixfold_functions.pipeline.build.artifacts import Selection
-from sixfold_functions.pipeline.model import Action, BuildOptions
+from sixfold_functions.pipeline.model import VALUE_PREFIX, Action, BuildOptions, is_inline_buildspec
 
 FILE = "buildspec.yml"
+_PASSED = re.compile(rf"\$\{{({VALUE_PREFIX}\d+)\}}")
+"""What a `#{…}` has become in an inline buildspec. No shell expands it in `env.variables`."""
 PHASES = ("install", "pre_build", "build", "post_build")
 RANGES = {"timeout_s": (1, 36 * 3600), "memory_mb": (16, 64 * 1024), "disk_mb": (1, 256 * 1024)}
 """Minimum and maximum of each limit. CodeBuild also allows 36 hours."""
@@ -332,7 +334,7 @@ def of_action(action: Action, options: BuildOptions, read: Callable[[str], bytes
         spec = Buildspec(phases=(Phase(name="", commands=tuple(action.commands)),), exits_on_error=True)
     elif source.startswith("arn:"):
         raise ConfigurationError("BuildspecOverride: expected a path in the source, or the text itself; found an ARN")
-    elif "\n" in source or source.lstrip().startswith("{"):
+    elif is_inline_buildspec(source):
         spec = parse(source.encode(), "BuildspecOverride")
     else:
         spec = parse(read(source), source)
@@ -346,9 +348,11 @@ def of_action(action: Action, options: BuildOptions, read: Callable[[str], bytes
             key = "artifacts.files" if only else f"artifacts.secondary-artifacts.{output.name}"
             raise ConfigurationError(f"the action has the output {output.name}, but its buildspec has no `{key}`")
         artifacts[output.name] = found
+    given = variables_of(action)
+    own = {name: _PASSED.sub(lambda each: given.get(each[1], each[0]), text) for name, text in spec.variables.items()}
     return replace(
         spec,
-        variables={**spec.variables, **variables_of(action)},
+        variables={**own, **given},
         exported=tuple(dict.fromkeys((*spec.exported, *action.output_variables))),
         artifacts=artifacts,
         reports=(*spec.reports, *([Selection(files=tuple(options.reports))] if options.reports else [])),

@@ -370,7 +370,7 @@ def rollback(
 ) -> None:
     """Run a stage again with the artifacts of an earlier execution.
 
-    Without a number, that is the last one that succeeded in the stage before the one that last entered it,
+    Without a number, that is the last one that succeeded in the stage before the one that last ran it,
     for the same branch.
 
     Example:  sixfold pipeline rollback web deploy
@@ -378,15 +378,7 @@ def rollback(
 
     async def ask(process: Process) -> Execution:
         known, new = await client.history(process), str(uuid.uuid4())
-        latest = known.execution(execution, known.pipeline(execution).latest.get(stage, ""))
-        while latest and latest.rollback_to:  # a second rollback goes further back
-            latest = known.execution(execution, latest.rollback_to)
-
-        def fits(each: Execution) -> bool:
-            is_earlier = latest is None or (each.number < latest.number and not each.rollback_to)
-            is_alike = latest is None or each.series == latest.series
-            return is_earlier and is_alike and each.stages.get(stage, model.StageRun()).status == model.SUCCEEDED
-
+        fits = known.rollback_filter(execution, stage)
         target = _found(known, execution, fits, f"that succeeded in the stage {stage} earlier")
         named = {"pipeline": target.pipeline, "execution": target.id, "stage": stage}
         request = PipelineSignalled(**named, signal="rollback", actor=ACTOR, option=new)
