@@ -15,7 +15,7 @@ import msgspec
 from sixfold.gateway.aws import account
 from sixfold_events.types.pipeline import PipelineCatalogChanged
 from sixfold_functions.catalog import Document, Documents, Store
-from sixfold_functions.pipeline.model import GIT_PROVIDERS, Action, Declaration
+from sixfold_functions.pipeline.model import Declaration
 
 
 def arn_of(name: str) -> str:
@@ -39,22 +39,6 @@ class Catalog(Documents):
             self.declarations[key] = msgspec.convert(after["declaration"], Declaration)
         elif kind == "pipeline":
             self.declarations.pop(key, None)
-
-    def source_of(self, action: Action) -> tuple[str, str]:
-        """Returns the local repository and the branch from which a pipeline's source action gets its commit.
-
-        The repository's name is "" if the source is not git, or is a remote repository that is not connected to
-        Sixfold.
-        """
-        given = action.configuration
-        if action.provider not in GIT_PROVIDERS:
-            return "", ""
-        branch = given.get("BranchName") or given.get("Branch", "")
-        if action.provider == "CodeCommit":
-            return given.get("RepositoryName", ""), branch
-        remote = given.get("FullRepositoryId") or f"{given.get('Owner')}/{given.get('Repo')}"
-        connected = (name for name, each in self.all("connection").items() if each["remote"].lower() == remote.lower())
-        return next(connected, ""), branch
 
 
 STORE = Store(PipelineCatalogChanged, Catalog)

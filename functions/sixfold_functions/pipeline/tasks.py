@@ -96,7 +96,8 @@ async def _has_ended(process: Process, work: Work) -> bool:
 
 
 async def _source(process: Process, work: Work) -> Outcome:
-    repository, branch = (await catalog.read(process)).source_of(work.action)
+    repositories = await process.resources.get(git.open_repositories)
+    repository, branch = triggers.source_of(await catalog.read(process), repositories, work.action)
     if not repository:
         raise ConfigurationError("the repository is not connected; see `sixfold pipeline connect --help`")
     # A role can trust a branch. A commit that the caller chose may not be on it, so that commit gets no ref.
@@ -112,7 +113,6 @@ async def _source(process: Process, work: Work) -> Outcome:
         await permission.require_on_repository(process, work, "codecommit:GitPull", repository)
     origin = work.origin
     if origin is None or (origin.repository, origin.commit) != (repository, work.revision):
-        repositories = await process.resources.get(git.open_repositories)
         try:
             origin = await asyncio.to_thread(triggers.origin_of, repositories, repository, work.revision or ref, ref)
         except git.GitError as error:

@@ -6,6 +6,7 @@ Source of the filters: AWS CodePipeline User Guide, "Automate starting pipelines
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -18,7 +19,15 @@ from sixfold_events.types.git import NO_COMMIT, GitPushed, PullRequestChanged
 from sixfold_events.types.pipeline import Origin, PipelineTriggered
 from sixfold_functions.git import client as git
 from sixfold_functions.pipeline import catalog, definition
-from sixfold_functions.pipeline.model import Action, Declaration, Filter, GitConfiguration, Patterns, derived_id
+from sixfold_functions.pipeline.model import (
+    GIT_PROVIDERS,
+    Action,
+    Declaration,
+    Filter,
+    GitConfiguration,
+    Patterns,
+    derived_id,
+)
 from sixfold_functions.policy.wildcards import path_like
 
 Change = GitPushed | PullRequestChanged
@@ -62,8 +71,8 @@ def _in_file(found: Declaration | str) -> dict[str, str]:
 async def of(process: Process, change: Change, event_id: str) -> list[PipelineTriggered]:
     """Returns the requests to start pipelines for a push or a pull request.
 
-    A repeated event gives the same execution ids. If `pipeline.yaml` is invalid, the request contains the error, so
-    that the execution fails and the pusher sees why.
+    A repeated event gives the same execution ids. If a pushed `pipeline.yaml` is invalid, the request contains the
+    error, so that the execution fails and the pusher sees why. In a pull request, an invalid file starts nothing.
     """
     is_push = isinstance(change, GitPushed)
     if isinstance(change, GitPushed) and (
@@ -97,7 +106,7 @@ async def of(process: Process, change: Change, event_id: str) -> list[PipelineTr
         found.append(request(change.repository, "WebhookV2", **_in_file(in_file)))
     if SKIP_OPTION not in options:
         started = set()
-        for name, action, filters, trigger in _watchers(await catalog.read(process), change.repository):
+        for name, action, filters, trigger in _watchers(await catalog.read(process), repositories, change.repository):
             if name not in started and not await matcher.why_not(filters):
                 started.add(name)
                 found.append(request(name, trigger, revisions={action.name: origin.commit}))
@@ -117,14 +126,36 @@ def _look_at(repositories: git.GitRepositories, change: Change) -> tuple[Origin,
     return origin, _read(repositories, origin)
 
 
-def _watchers(known: catalog.Catalog, repository: str) -> Iterator[tuple[str, Action, GitConfiguration, str]]:
+def source_of(known: catalog.Catalog, repositories: git.GitRepositories, action: Action) -> tuple[str, str]:
+    """Returns the local repository and the branch from which a pipeline's source action gets its commit.
+
+    The repository's name is "" if the source is not git, or is a remote repository that has no mirror in Sixfold.
+    """
+    given = action.configuration
+    if action.provider not in GIT_PROVIDERS:
+        return "", ""
+    branch = given.get("BranchName") or given.get("Branch", "")
+    if action.provider == "CodeCommit":
+        return given.get("RepositoryName", ""), branch
+    remote = given.get("FullRepositoryId") or f"{given.get('Owner')}/{given.get('Repo')}"
+    for name, each in known.all("connection").items():
+        with contextlib.suppress(git.RepositoryNotFoundError):
+            # A new repository may have the name of a deleted mirror.
+            if each["remote"].lower() == remote.lower() and repositories.id_of(name) == each["repositoryId"]:
+                return name, branch
+    return "", branch
+
+
+def _watchers(
+    known: catalog.Catalog, repositories: git.GitRepositories, repository: str
+) -> Iterator[tuple[str, Action, GitConfiguration, str]]:
     """Yields name, source action, filters and trigger type of each API-created pipeline that watches a repository."""
     for name, declaration in list(known.declarations.items()):
         if known.all("pipeline").get(name, {}).get("inFile", True):
             continue
         declared = {each.git_configuration.source_action_name: each.git_configuration for each in declaration.triggers}
         for action in declaration.stages[0].actions:
-            source, branch = known.source_of(action)
+            source, branch = source_of(known, repositories, action)
             if source != repository:
                 continue
             if action.name in declared:

@@ -11,6 +11,7 @@ from typing import Any
 from urllib.parse import urlencode
 
 import httpx
+import msgspec
 import pytest
 from tests.functions.git.git_client import Git
 from tests.functions.pipeline import provider as providers
@@ -26,7 +27,7 @@ from sixfold_events.types.git import NO_COMMIT, CommitStatusPosted, GitPushed, P
 from sixfold_events.types.pipeline import RemoteChanged
 from sixfold_functions.git import catalog as git_catalog
 from sixfold_functions.git.client import GitRepositories
-from sixfold_functions.pipeline import catalog
+from sixfold_functions.pipeline import catalog, triggers
 from sixfold_functions.pipeline.connections import connection, handlers
 
 MIRROR, REPORT = (
@@ -170,6 +171,20 @@ async def test_only_a_signed_and_valid_webhook_of_the_connected_repository_is_st
     await connection.disconnect(site.harness.process, "web")
     assert await site.post(event, body) == 401
     assert list((site.harness.data_dir / "credentials" / "connections").iterdir()) == []
+
+
+async def test_a_new_repository_with_the_name_of_a_deleted_mirror_starts_no_pipeline_of_the_remote(site: Site) -> None:
+    await site.connect()
+    kind, given = {"category": "Source", "provider": "GitHub"}, {"FullRepositoryId": REMOTE, "Branch": "main"}
+    stages = [{"name": "source", "actions": [{"name": "source", "actionTypeId": kind, "configuration": given}]}]
+    pipeline = {"declaration": {"name": "shop", "stages": stages}, "inFile": False}
+    await catalog.write(site.harness.process, ("pipeline", "shop", pipeline))
+    [pushed] = await site.harness.emitted(GitPushed)
+    pushed = msgspec.structs.replace(pushed, options=[])
+    assert len(await triggers.of(site.harness.process, pushed, "1")) == 1
+    await site.repositories.delete("web")
+    await site.git("push", str(await site.repositories.create("web")), "main", cwd=site.folder)
+    assert await triggers.of(site.harness.process, pushed, "2") == []
 
 
 async def test_a_commit_that_a_push_would_be_refused_for_is_not_fetched(site: Site) -> None:
