@@ -64,7 +64,7 @@ class Value:
     def number(self, least: int, most: int) -> int:
         """Returns this YAML value as an integer. Raises DocumentError unless it is between `least` and `most`."""
         found = self.text()
-        if not (found.isascii() and found.isdigit() and least <= int(found[:20]) <= most):
+        if not (found.isascii() and found.isdigit() and len(found) <= 20 and least <= int(found) <= most):
             raise self.error(f"expected a whole number from {least} to {most}, found {found!r}")
         return int(found)
 
@@ -133,6 +133,8 @@ def read(text: bytes, file: str) -> Value:
         mark = error.problem_mark or error.context_mark
         said = ", ".join(part for part in (error.context, error.problem) if part)
         raise DocumentError(file, mark.line + 1 if mark else 1, f"not valid YAML: {said}") from None
+    except (ValueError, OverflowError):
+        raise DocumentError(file, 1, "an escape such as \\ud83d is no character; write the character itself") from None
     if node is None:
         raise DocumentError(file, 1, "the file is empty; expected a YAML document")
     return Value(node, file, "", node.start_mark.line + 1)
@@ -145,7 +147,9 @@ def _refuse_tricks(text: str, file: str) -> None:
         line = event.start_mark.line + 1 if event.start_mark else 1
         if isinstance(event, yaml.AliasEvent):
             raise DocumentError(file, line, f"alias *{event.anchor}: aliases are not supported; write the value itself")
-        if isinstance(event, yaml.CollectionStartEvent):
+        if isinstance(event, yaml.ScalarEvent):
+            event.value.encode()  # raises ValueError for a surrogate, which no event can store
+        elif isinstance(event, yaml.CollectionStartEvent):
             depth += 1
             if depth > DEPTH_MAX:
                 raise DocumentError(file, line, f"more than {DEPTH_MAX} nested collections")

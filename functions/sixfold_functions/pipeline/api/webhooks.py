@@ -179,7 +179,9 @@ async def _receive(process: Process, request: requests.Request) -> Response:
     for each in definition["filters"]:
         if not _matches(each, payload, action.configuration):
             return JSONResponse({"ignored": f"the filter for {each['jsonPath']} does not match"})
-    execution, actor = model.derived_id(entry["id"], name, delivery), f"webhook:{definition['name']}"
+    # A pipeline that is created again must not get the ids, and so the stored build results, of the deleted one.
+    execution = model.derived_id(entry["id"], name, known.all("pipeline")[name]["created"], delivery)
+    actor = f"webhook:{definition['name']}"
     try:
         started = await triggers.start(
             process, name, execution=execution, actor=actor, trigger="Webhook", detail=catalog.arn_of(actor)

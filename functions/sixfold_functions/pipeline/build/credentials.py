@@ -135,6 +135,8 @@ async def _renew(process: Process, work: Work, folder: int, log: BuildLog, wait_
 
 
 def _write(folder: int, name: str, content: bytes) -> None:
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink("partial", dir_fd=folder)  # left by a write that failed
     with open(os.open("partial", os.O_WRONLY | os.O_CREAT | os.O_EXCL, dir_fd=folder), "wb") as file:
         os.fchmod(file.fileno(), 0o644)
         file.write(content)
