@@ -138,7 +138,7 @@ class Context:
         if headers:
             publisher.encoded_headers(headers)  # raises here for a reserved name
             start = len(self._emitted)
-            self.headers.update(dict.fromkeys(range(start, start + len(events)), headers))
+            self.headers.update({index: dict(headers) for index in range(start, start + len(events))})
         self._emitted.extend(events)
 
     @property
@@ -239,6 +239,11 @@ class Context:
     def used(self) -> bool:
         """Whether the handler emitted an event, replied, set a timer or opened a table."""
         return bool(self._emitted or self._tables or self._timers or self._answer is not None)
+
+    @property
+    def wrote_rows(self) -> bool:
+        """Whether the handler changed a row of a table."""
+        return any(table.writes() for table in (self._tables or {}).values())
 
     async def encrypt_outputs(self, encrypt: Callable[[Event], Awaitable[Event]]) -> None:
         """Encrypts the events that this handler call will publish. `encrypt` returns a copy with encrypted fields."""
@@ -346,8 +351,8 @@ class BatchContext(Sequence[Context]):
                     ctx[index].emit(OrderAccepted(order_id=order.order_id))
 
     Events emitted through `ctx[index]` get ids derived from that record, because a redelivered batch may contain other
-    records. Rows written through one record's context are visible to later records of the same partition. Writes of a
-    failed record are dropped.
+    records. Rows written through one record's context are visible to later records of the same partition number. Writes of
+    a failed record are dropped, and the later records that could see them are passed to the handler again.
     """
 
     def __init__(
@@ -361,7 +366,7 @@ class BatchContext(Sequence[Context]):
         """The highest number in `attempts`. Failed attempts before a restart or a rebalance count, too."""
         self.items = items
         self._contexts: dict[int, Context] = {}
-        self._shared: dict[tuple[str, AssignedPartition], dict[str, bytes | None]] = {}
+        self._shared: dict[tuple[str, int], dict[str, bytes | None]] = {}
         self.failures: dict[int, BaseException] = {}
         """Errors passed to `fail`, by the record's index."""
 
@@ -390,11 +395,14 @@ class BatchContext(Sequence[Context]):
     def fail(self, index: int, error: BaseException) -> None:
         """Marks the record at `index` of the batch as failed.
 
-        Later records that must stay in order behind it fail, too. With ordering "partition", these are the later
-        records of its partition. With ordering "key", they are the later records with its key.
+        If it is retried in place, later records that must stay in order behind it are retried with it. With ordering
+        "partition", these are the later records of its partition. With ordering "key", they are the later records with
+        its key.
         """
         if not -len(self) <= index < len(self):
             raise errors.UsageError(f"the batch has records 0 to {len(self) - 1}, found {index}")
+        if not isinstance(error, BaseException):
+            raise errors.UsageError(f'expected an exception, found {error!r}; pass for example PermanentError("why")')
         self.failures.setdefault(index % len(self), error)
 
     @property
@@ -433,17 +441,15 @@ class BatchContext(Sequence[Context]):
 
 
 class _BatchItem(Context):
-    """The context of one record in a batch. All records of the batch from the same partition share their tables."""
+    """The context of one record in a batch. The batch's records with the same partition number share their tables."""
 
     __slots__ = ("_shared",)
 
-    def __init__(
-        self, batch: BatchContext, place: int, shared: dict[tuple[str, AssignedPartition], dict[str, bytes | None]]
-    ):
+    def __init__(self, batch: BatchContext, place: int, shared: dict[tuple[str, int], dict[str, bytes | None]]):
         record, partition = batch.items[place]
         super().__init__(batch.function, record, batch.process, partition.tables, batch.attempts[place])
         self.number = partition.tp.partition
-        self._shared = {name: shared.setdefault((name, partition), {}) for name in batch.function.tables}
+        self._shared = {name: shared.setdefault((name, partition.tp.partition), {}) for name in batch.function.tables}
 
     def _open(self, name: str) -> Table:
         return _SharedTable(name, self.record.partition, self.reader, self._shared[name])

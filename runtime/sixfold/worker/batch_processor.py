@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from typing import cast
 
 from sixfold import encryption, errors
-from sixfold.bus.base import NewRecord, Record, State
+from sixfold.bus.base import BusError, NewRecord, Record, State
 from sixfold.context import BatchContext
 from sixfold.schema_registry import resolver
 from sixfold.state.deduplication import digest_of
@@ -23,7 +23,7 @@ from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker import executor, queues, retry
 from sixfold.worker.partition import Partition
 from sixfold.worker.processor import Processor, encrypt_outputs
-from sixfold_events import Event
+from sixfold_events import DecodeError, Event
 from sixfold_events.type_registry import UnknownSchemaError
 
 
@@ -117,9 +117,9 @@ class BatchProcessor(Processor):
                 try:
                     found.append(await resolver.decoded(self._process, functools.partial(decode, original)))
                 except Exception as error:
-                    found.append(error)
+                    found.append(_classified(error))
             except Exception as error:
-                found.append(error)
+                found.append(_classified(error))
         return [await self._opened(event) for event in found] if self._opens else found
 
     async def _opened(self, event: Event | Exception | SkipReason) -> Event | Exception | SkipReason:
@@ -306,6 +306,10 @@ class BatchProcessor(Processor):
                 blocked.add(scope)
                 again.append(item)
                 due_s = max(due_s, waiting.at_s)
+            elif ctx[index].wrote_rows and (rest := items[index + 1 :]):
+                # The later records saw the rows of this dead letter: with tables, a batch has one partition number.
+                self._again(lane, rest, [(len(rest), attempt)], now_s)
+                return
         if again:
             self._again(lane, again, [(len(again), attempt + 1)], due_s)
 
@@ -320,10 +324,10 @@ class BatchProcessor(Processor):
         """Returns a value that is equal for all records of a batch that must be handled in order with `record`.
 
         Depending on the function's ordering, this is the partition, the partition and key, or only the record's
-        `index`.
+        `index`. With tables, it is the state that all partitions with the same number share.
         """
         if self._function.ordering == "partition":
-            return partition
+            return partition.state if self._function.tables else partition
         if self._function.ordering == "key" and record.key is not None:
             return partition, record.key
         return index
@@ -366,3 +370,15 @@ class BatchProcessor(Processor):
     ) -> None:
         waiting = self._postpone(lane, items, at_s)
         waiting.chunks.extendleft(reversed(chunks))
+
+
+def _classified(error: Exception) -> Exception:
+    """Returns an error of decoding as one of the classes that tell whether its record waits or fails for good.
+
+    An error of the bus becomes a TemporaryError, and any other unexpected error a DecodeError.
+    """
+    if isinstance(error, errors.TemporaryError) or retry.rule_of(error) is not retry.Rule.RETRY:
+        return error
+    classified = (errors.TemporaryError if isinstance(error, BusError) else DecodeError)(retry.describe(error))
+    classified.__cause__ = error
+    return classified

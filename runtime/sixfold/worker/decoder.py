@@ -165,7 +165,7 @@ def _plain(value: bytes | None) -> Any:
         return None
     try:
         return msgspec.json.decode(value)
-    except msgspec.DecodeError:
+    except (msgspec.DecodeError, RecursionError):
         return value.decode(errors="replace")
 
 

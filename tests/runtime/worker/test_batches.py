@@ -13,13 +13,13 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.runtime.sample_events import ONE, Bill, Order, beside, billed, orders, until_committed
+from tests.runtime.sample_events import ONE, Bill, Order, batched, beside, billed, noting, orders, until_committed
 from tests.support.waiting import deliver, eventually
 from tests.support.wrapped import WrappedBus
 
 from sixfold import Batch, BatchContext, Context, Event, PermanentError, Retry, TemporaryError, function
 from sixfold.bus import BusUnavailableError, NewRecord, TopicPartition, TopicSpec
-from sixfold.bus.base import ROW_BYTES_MAX
+from sixfold.bus.base import ROW_BYTES_MAX, Record
 from sixfold.function import Ordering
 from sixfold.testing import LIMITS, Harness, ManualClock
 
@@ -76,6 +76,11 @@ def fail_eleven(items: list[Item], ctx: BatchContext) -> None:
         raise ValueError("eleven")
 
 
+def report_text(items: list[Item], ctx: BatchContext) -> None:
+    if items[0].number == 0:
+        ctx.fail(0, "no exception")  # type: ignore[arg-type]
+
+
 def report_third(items: list[Item], ctx: BatchContext) -> None:
     if ctx.attempt == 1 and items[0].number == 0:
         ctx.fail(2, TemporaryError("once"))
@@ -85,11 +90,18 @@ def report_third(items: list[Item], ctx: BatchContext) -> None:
     ("fail", "ordering", "batch", "calls", "parked"),
     [
         (fail_first, "partition", Batch(size=3, window_s=0), [[0, 1, 2]] * 3 + [[3, 4, 5]], [0, 1, 2]),
+        (report_text, "partition", Batch(size=3, window_s=0), None, [0, 1, 2]),
         (fail_eleven, "partition", Batch(size=16, window_s=0, bisect=True), None, [11]),
         (report_third, "partition", Batch(size=5, window_s=0), [[0, 1, 2, 3, 4], [2, 3, 4], [5]], []),
         (report_third, "key", Batch(size=6, window_s=0), [[0, 1, 2, 3, 4, 5], [2, 4]], []),
     ],
-    ids=["the whole batch", "one record with bisect", "a record and those behind it", "those of its key behind it"],
+    ids=[
+        "the whole batch",
+        "a wrong report",
+        "one record with bisect",
+        "a record and those behind it",
+        "those of its key behind it",
+    ],
 )
 async def test_what_failed_is_retried_and_then_parked(
     fail: Callable[[list[Item], BatchContext], None],
@@ -115,21 +127,51 @@ async def test_what_failed_is_retried_and_then_parked(
     assert calls in (None, seen)
 
 
-async def test_rows_are_visible_within_a_batch_and_stored_for_handled_records() -> None:
-    @function(on=Order, tables=["sums"], retry=QUICK, batch=Batch(size=4, window_s=0))
+@pytest.mark.parametrize(
+    ("error", "attempts_max", "rows"),
+    [
+        (TemporaryError("once"), 2, {"sum": 45}),
+        (TemporaryError("once"), 1, {"sum": 39, "5": 1}),
+        (PermanentError("never"), 2, {"sum": 39, "5": 1}),
+    ],
+)
+async def test_rows_are_visible_within_a_batch_and_stored_for_handled_records(
+    error: Exception, attempts_max: int, rows: dict[str, int]
+) -> None:
+    @function(on=Order, tables=["sums"], retry=Retry(attempts_max=attempts_max), batch=Batch(size=4, window_s=0))
     async def add(orders: list[Order], ctx: BatchContext) -> None:
         for index, order in enumerate(orders):
             table = ctx[index].table("sums")
             table.put("sum", await table.get("sum", 0) + order.number)
             table.put(str(order.number), 1)
             table.delete(str(order.number - 1))
-            assert dict(await table.items()) == {"sum": await table.get("sum"), str(order.number): 1}
+            assert {"5": 1, **dict(await table.items())} == {
+                "5": 1,
+                "sum": await table.get("sum"),
+                str(order.number): 1,
+            }
         if ctx.attempt == 1 and orders[0].number == 4:
-            ctx.fail(2, TemporaryError("once"))
+            ctx.fail(2, error)
 
     async with Harness(add, topics=ONE) as harness:
         await deliver(harness, *orders(10))
-        assert await harness.table(add, "sums") == {"sum": sum(range(10)), "9": 1}
+        assert await harness.table(add, "sums") == {**rows, "9": 1}
+
+
+async def test_an_unexpected_error_of_decoding_parks_only_its_record(monkeypatch: pytest.MonkeyPatch) -> None:
+    handled: list[int] = []
+    take, failures = batched(noting(handled)), [KeyError("odd"), BusUnavailableError("away")]
+
+    def type_of(record: Record) -> bytes:
+        if record.offset == 0:
+            raise failures.pop()
+        return b"order"
+
+    monkeypatch.setattr("sixfold.worker.decoder.type_of", type_of)
+    async with Harness(take, topics=ONE) as harness:
+        await deliver(harness, *orders(2))
+        assert [letter.error_message for letter in await harness.dead_letters(take)] == ["KeyError: 'odd'"]
+    assert handled == [1]
 
 
 async def test_a_batch_that_exceeds_its_time_limit_is_retried() -> None:

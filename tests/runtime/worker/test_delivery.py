@@ -19,7 +19,7 @@ from sixfold.bus.embedded import consumer
 from sixfold.clock import SystemClock
 from sixfold.function import SEEN_TABLE, AnyFunction
 from sixfold.testing import LIMITS, Harness, ManualClock
-from sixfold.worker.dead_letters import DeadLetters, TooManyGapsError
+from sixfold.worker.dead_letters import DeadLetters, TooManyGapsError, unknown_functions
 from sixfold_events import cloudevents
 
 
@@ -183,6 +183,16 @@ async def test_a_redrive_affects_only_the_failed_function() -> None:
         assert await harness.table(shop.bill, "sums")
 
 
+async def test_functions_that_share_a_dead_letter_topic_get_only_their_own() -> None:
+    other = Shop(name="other", on_failure="failed").bill
+    async with failed(2, other, on_failure="failed") as (shop, harness):
+        for each in (shop.bill, other):
+            async with DeadLetters(harness.bus, each) as letters:
+                assert [found.letter.function async for found in letters.letters()] == [each.name] * 2
+                assert len(await letters.drop(None)) == 2
+        assert list(await unknown_functions(harness.bus, [shop.bill])) == ["other"]
+
+
 async def test_dead_letters_can_be_selected_and_count_their_redrives() -> None:
     async with failed(5) as (shop, harness):
         async with DeadLetters(harness.bus, shop.bill) as letters:
@@ -225,3 +235,16 @@ async def test_a_late_start_skips_nothing_that_is_published_or_redriven_during_a
             assert (await letters.redrive(None)).sent == [0]
         harness.start()
         await becomes(lambda: billed(harness), list(range(10)))
+
+
+async def test_each_event_keeps_the_headers_that_it_was_emitted_with() -> None:
+    @function(on=Order, emits=Bill)
+    async def split(each: Order, ctx: Context) -> None:
+        headers: dict[str, str] = {}
+        for part in "ab":
+            headers["part"] = part
+            ctx.emit(Bill(number=each.number), headers=headers)
+
+    async with Harness(split) as harness:
+        await deliver(harness, order(1))
+        assert [dict(record.headers)["part"] for record in await harness.records("shop.bills")] == [b"a", b"b"]
