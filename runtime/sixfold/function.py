@@ -34,7 +34,8 @@ class Batch:
     window_s: float = 0.5
     """0 to 300 seconds. Lambda's default for Kafka is 500 ms. 0 takes the records that are available now."""
     bytes_max: int = 6_000_000
-    """Total size of keys, values and headers; the default is Lambda's payload limit. A single record may be larger."""
+    """Total size of the values, plus 200 bytes for each record; the default is Lambda's payload limit. A single record
+    may be larger."""
     bisect: bool = False
     """Split a failed batch in two halves and retry each, which isolates a bad record. Lambda's
     BisectBatchOnFunctionError."""
@@ -204,7 +205,7 @@ class Function(Generic[P, R]):
     """Awaited with the `BatchContext` before each call of a batch handler. Its duration does not count toward
     `timeout_s`."""
     summary: str = ""
-    """First line of the handler's docstring."""
+    """First paragraph of the handler's docstring, as one line."""
     refuses_misplaced: bool = False
     """Whether the handler itself rejects an event whose key belongs to another partition. For other functions with
     state by key, such an event stops the worker. Set it where an untrusted publisher could stop the function this
@@ -220,9 +221,9 @@ class Function(Generic[P, R]):
 
     @property
     def topics(self) -> tuple[str, ...]:
-        """Topics that the function consumes, without duplicates; empty if it uses `topic_patterns`."""
+        """Topics that the function consumes, without duplicates. With `topic_patterns`, only that of its schedule."""
         if self.topic_patterns:
-            return ()
+            return () if self.every is None else (ScheduleFired.__event__.topic,)
         return tuple(dict.fromkeys((*(cls.__event__.topic for cls in self.on), *self.raw_topics)))
 
     @property
@@ -254,7 +255,7 @@ class Function(Generic[P, R]):
             for name in (sorted(names) if self.topic_patterns else ())
             if any(fnmatch.fnmatchcase(name, pattern) for pattern in self.topic_patterns)
             and not name.endswith(DERIVED)
-            and name != self.on_failure
+            and name not in (self.on_failure, *self.topics)
         ]
         if not self.uses_retry_topic and self.retry_topic in names:
             found.append(self.retry_topic)

@@ -53,11 +53,11 @@ class Cron:
         import cronsim
 
         after = datetime.datetime.fromtimestamp(after_ms / 1000, zoneinfo.ZoneInfo(self.timezone))
-        try:
-            found = next(cronsim.CronSim(self.expression, after))
-        except StopIteration:
-            raise CadenceError(f"{self.expression!r} is never due in the next 50 years") from None
-        return round(found.timestamp() * 1000)
+        for found in cronsim.CronSim(self.expression, after):
+            # In the hour that is repeated in autumn, the next local time may be in the past.
+            if (found_ms := round(found.timestamp() * 1000)) > after_ms:
+                return found_ms
+        raise CadenceError(f"{self.expression!r} is never due in the next 50 years")
 
     def __str__(self) -> str:
         return f"{self.expression} {self.timezone}"

@@ -103,6 +103,9 @@ class Timers:
         timer = decode(value)
         self._timers[key] = timer
         heapq.heappush(self._heap, (timer.due_ms, key))
+        if len(self._heap) > 2 * len(self._timers) + 1_000:  # most entries belong to replaced or deleted timers
+            self._heap = [(each.due_ms, name) for name, each in self._timers.items()]
+            heapq.heapify(self._heap)
 
     @property
     def next_ms(self) -> int | None:

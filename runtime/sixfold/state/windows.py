@@ -18,6 +18,7 @@ Dataflow Model" (VLDB 2015); names as in Kafka Streams.
 
 from __future__ import annotations
 
+import copy
 import functools
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -27,6 +28,9 @@ from sixfold import errors
 
 WINDOWS_PER_EVENT_MAX = 1_000
 """Maximum number of hopping windows per event. Each is a row to write."""
+CLOSED_PER_EVENT_MAX = 10_000
+"""Maximum number of windows that one event closes, because its results must fit in one commit. The next events close
+the rest."""
 _PROGRESS = "progress"
 _MS = 1000
 
@@ -72,9 +76,10 @@ class _Spec:
     name: str
     """Table that stores the windows. The function must list it in `tables=`."""
     add: Callable[[Any, Any], Any]
-    """Aggregation function: (aggregate, value) → new aggregate, of any type that msgspec encodes as MessagePack."""
+    """Aggregation function: (aggregate, value) → new aggregate. It is stored as MessagePack and read back as plain
+    types: numbers, text, bytes, lists and dicts."""
     initial: Any = None
-    """Initial aggregate."""
+    """Initial aggregate. Each window gets its own copy."""
     grace_s: float = 0.0
     """How late events may arrive, relative to the latest event of the partition."""
 
@@ -213,7 +218,8 @@ class Window:
                 late = True
                 continue
             row = _row(end, start, key)
-            self._rows.put(row, spec.add(await self._rows.get(row, spec.initial), value))
+            folded = await self._rows.get(row, spec.initial)
+            self._rows.put(row, spec.add(copy.deepcopy(folded) if folded is spec.initial else folded, value))
             next_end = end if next_end is None else min(end, next_end)
         return Added([], late), next_end
 
@@ -233,7 +239,7 @@ class Window:
                 first, last = min(first, start), max(last, end)
             else:
                 kept.append((start, end))
-        folded = spec.add(functools.reduce(spec.merge, joined) if joined else spec.initial, value)
+        folded = spec.add(functools.reduce(spec.merge, joined) if joined else copy.deepcopy(spec.initial), value)
         self._rows.put(_row(last + gap, first, key), folded)
         self._rows.put(index, sorted([*kept, (first, last)]))
         end_ms = last + gap
@@ -242,7 +248,7 @@ class Window:
     async def _slide(
         self, spec: Sliding, key: str, at_ms: int, value: Any, before: int, next_end: int | None
     ) -> tuple[Added, int | None]:
-        if at_ms <= before:
+        if at_ms < before:
             return Added([], late=True), next_end
         size, row = round(spec.size_s * _MS), f"values/{key}"
         old: list[tuple[int, Any]] = await self._rows.get(row, [])
@@ -254,20 +260,25 @@ class Window:
             self._rows.delete(_row(old[-1][0] + size, 0, key))
         end = values[-1][0] + size
         self._rows.put(_row(end, 0, key), None)
-        folded = spec.initial
+        folded = copy.deepcopy(spec.initial)
         for at, each in values:
             if at_ms - size < at <= at_ms:
                 folded = spec.add(folded, each)
         return Added([], value=folded), end if next_end is None else min(next_end, end)
 
     async def _close(self, now: int) -> tuple[list[Closed], int | None]:
-        """Deletes the windows that have ended by `now`. Returns them, and the earliest end of the remaining ones."""
+        """Deletes the windows that have ended by `now`, at most `CLOSED_PER_EVENT_MAX`.
+
+        Returns them, and the earliest end of the remaining ones.
+        """
         closed: list[Closed] = []
+        left = CLOSED_PER_EVENT_MAX
         for row, value in await self._rows.items():
             if row[0].isdigit():  # sorted by end
                 end, start, key = _parsed(row)
-                if end > now:
+                if end > now or not left:
                     return closed, end
+                left -= 1
                 self._rows.delete(row)
                 if isinstance(self._spec, Sliding):
                     self._rows.delete(f"values/{key}")

@@ -16,8 +16,9 @@ from tests.runtime.sample_events import Bill, Order, Payment, StoredRows, billed
 from tests.support.waiting import deliver
 
 from sixfold import Context, Retry, TemporaryError, function
-from sixfold.bus import TopicSpec
+from sixfold.bus import NewRecord, TopicSpec
 from sixfold.schedule import CadenceError, Cron, Interval
+from sixfold.state import timers
 from sixfold.state.table import Table
 from sixfold.state.windows import Closed, Hopping, Session, Sliding, Spec, Tumbling, Window, WindowError
 from sixfold.testing import Harness, ManualClock
@@ -106,10 +107,20 @@ async def test_timers_fire_in_the_order_of_their_times() -> None:
     assert (len(steps), steps) == (100, sorted(steps))
 
 
-async def test_a_function_can_run_on_a_schedule() -> None:
+def test_replaced_timers_take_no_memory() -> None:
+    pending, bill = timers.Timers(), NewRecord("shop.bills", b"")
+    for due_ms in range(3_000):
+        name = "replaced" if due_ms else "first"
+        pending.wrote(timers.state(0, {name: timers.of(bill, due_ms=due_ms)})[timers.TABLE, 0])
+    assert len(pending._heap) < 1_500
+    assert [timer.due_ms for _, timer in pending.due(3_000)] == [0, 2_999]
+
+
+@pytest.mark.parametrize("patterns", [(), "tenants.*"])
+async def test_a_function_can_run_on_a_schedule(patterns: Any) -> None:
     ticks: list[str] = []
 
-    @function(every="0 3 * * *", emits=Bill)
+    @function(every="0 3 * * *", emits=Bill, topics=patterns)
     async def nightly(tick: ScheduleFired, ctx: Context) -> None:
         ticks.append(datetime.datetime.fromtimestamp(tick.at_ms / 1000, datetime.UTC).strftime("%d %H:%M"))
 
@@ -158,6 +169,8 @@ def test_cron_follows_its_time_zone() -> None:
     spring = datetime.datetime(2026, 3, 27, 12, tzinfo=datetime.UTC)
     assert times(Cron("0 3 * * *", "Europe/Berlin"), spring, 3) == ["03-28 02:00", "03-29 01:00", "03-30 01:00"]
     assert len(set(times(Cron("30 2 * * *", "Europe/Berlin"), spring, 3))) == 3
+    repeated_hour = datetime.datetime(2026, 10, 25, 1, 10, tzinfo=datetime.UTC)
+    assert times(Cron("30 2 * * *", "Europe/Berlin"), repeated_hour, 1) == ["10-26 01:30"]
     with pytest.raises(CadenceError, match="unknown time zone"):
         Cron("0 3 * * *", "Europe/Atlantis")
     assert Interval(10).next_ms(10_000) == 20_000
@@ -226,13 +239,31 @@ async def test_sliding_windows_agree_with_the_model(events: Any) -> None:
     spec = Sliding(name="w", size_s=10, grace_s=8, initial=0, add=operator.add)
     expected = []
     for index, (now, (key, at, _)) in enumerate(in_time(events, 8000)):
-        kept = [e for before, e in in_time(events, 8000)[: index + 1] if e[1] > before]
+        kept = [e for before, e in in_time(events, 8000)[: index + 1] if e[1] >= before]
         inside = [value for other, when, value in kept if other == key and at - 10_000 < when <= at]
-        expected.append(None if at <= now else sum(inside))
+        expected.append(None if at < now else sum(inside))
     _, late, values, rows = await feed(spec, [*events, ("a", 10**9, 0)])
     assert (values[:-1], late) == (expected, expected.count(None))
     assert await rows.get("values/a") == [[10**9, 0]], "what no window covers any more is gone"
     assert not [key for key, _ in await rows.items() if key.endswith("/b")], "so is a key that nobody sends any more"
+
+
+async def test_the_next_events_close_the_windows_that_are_too_many_for_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sixfold.state.windows.CLOSED_PER_EVENT_MAX", 2, raising=False)
+    spec = Tumbling(name="w", size_s=1, initial=0, add=operator.add)
+    *_, rows = await feed(spec, [(key, 0, 1) for key in "abc"])
+    added = [await Window(spec, rows).add("z", 1000, 1) for _ in range(3)]
+    assert [[closed.key for closed in each.closed] for each in added] == [["a", "b"], ["c"], []]
+
+
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    [(Tumbling, {"size_s": 1}), (Sliding, {"size_s": 1}), (Session, {"gap_s": 1, "merge": operator.add})],
+)
+async def test_windows_do_not_share_their_initial_value(kind: Any, options: dict[str, Any]) -> None:
+    spec, events = kind(name="w", initial=[], add=operator.iadd, **options), list[Any]([("a", 1, [1])])
+    await feed(spec, events)
+    assert spec.initial == []
 
 
 @pytest.mark.parametrize(
