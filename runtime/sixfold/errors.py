@@ -14,6 +14,7 @@ import sixfold_events
 _OURS = (*(f"{Path(file).parent}/" for file in (__file__, sixfold_events.__file__)), "<frozen ")
 _INSTALLED = f"{sysconfig.get_path('purelib')}/"
 _STANDARD = f"{sysconfig.get_path('stdlib')}/"
+_DELAY_MAX_S = 366 * 86400
 
 
 class SixfoldError(Exception):
@@ -30,12 +31,15 @@ class UsageError(SixfoldError):
 class TemporaryError(SixfoldError):
     """Raised by a handler when a later attempt may succeed.
 
-    `delay_s` is the minimum wait before the next attempt. If it is None, the function's retry settings decide.
+    `delay_s` is the minimum wait before the next attempt, at most a year. If it is None, the function's retry settings
+    decide.
     """
 
     def __init__(self, message: str = "", *, delay_s: float | None = None) -> None:
         super().__init__(message)
-        self.delay_s = delay_s
+        self.delay_s = None if delay_s is None else float(delay_s)  # the value of an HTTP header is text
+        if self.delay_s is not None and not self.delay_s <= _DELAY_MAX_S:
+            raise UsageError(f"delay_s={delay_s}, expected the seconds to wait, at most a year; {message}")
 
 
 class PermanentError(SixfoldError):

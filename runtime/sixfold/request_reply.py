@@ -35,7 +35,7 @@ HEADER = "sixfold_replyto"
 def partition_of(record: Record) -> int | None:
     """The partition in which the sender of `record` reads replies; None if the record is not a request."""
     for name, value in record.headers:
-        if name == HEADER and value and value.isdigit() and int(value) < topics.REPLIES.partitions:
+        if name == HEADER and value and len(value) < 10 and value.isdigit() and int(value) < topics.REPLIES.partitions:
             return int(value)
     return None
 
@@ -46,9 +46,8 @@ def failure(record: Record, function: str, error: BaseException, clock: clocks.C
     if partition is None:
         return None
     asked = cloudevents.attributes_of(record.headers)
-    event = RequestFailed(
-        request=asked.id, function=function, error_type=type(error).__name__, message=errors.message_of(error)[:2000]
-    )
+    message = errors.message_of(error)[:2000].encode(errors="replace").decode()  # it may have lone surrogates
+    event = RequestFailed(request=asked.id, function=function, error_type=type(error).__name__, message=message)
     cause = cloudevents.source_key(record.topic, record.partition, record.offset, asked)
     attributes = cloudevents.Attributes(
         id=cloudevents.deterministic_id(function, cause, -2_000_000),

@@ -239,7 +239,7 @@ class Committer:
                     records=[output for share in shares for output in share.outputs],
                     state=_state(shares),
                     offsets=_offsets(shares),
-                    metadata={tp: note for share in shares for tp, note in share.notes.items() if note},
+                    metadata=_notes(shares),
                     atomic=self.atomic,
                 )
             except FencedError as error:
@@ -349,6 +349,12 @@ class Committer:
 def _offsets(shares: Collection[CommitBatch]) -> dict[TopicPartition, int]:
     """Merges the offsets of the commit batches `shares`. If a partition has several offsets, the last one is used."""
     return {tp: offset for share in shares for tp, offset in share.offsets.items()}
+
+
+def _notes(shares: Collection[CommitBatch]) -> dict[TopicPartition, str]:
+    """Returns the note of each partition's last offset in `shares`. A note is valid only with its own offset."""
+    last = {tp: share.notes.get(tp) for share in shares for tp in share.offsets}
+    return {tp: note for tp, note in last.items() if note}
 
 
 def _state(shares: Collection[CommitBatch]) -> State:

@@ -6,6 +6,7 @@ committed in a later one.
 
 from __future__ import annotations
 
+import itertools
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -13,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from sixfold import errors
 from sixfold.bus import offset_metadata, validation
-from sixfold.bus.base import ROW_BYTES_MAX, NewRecord, Record, Rows, State, TopicPartition, TopicSpec
+from sixfold.bus.base import ROW_BYTES_MAX, Cleanup, NewRecord, Record, Rows, State, TopicPartition, TopicSpec
 from sixfold.function import SEEN_TABLE, AnyFunction
 from sixfold.state import timers
 from sixfold.state.copartitioning import Copartitioning
@@ -35,7 +36,7 @@ class OutputTooLargeError(errors.PermanentError):
 
 
 class OutputValidator:
-    """Checks outputs and rows against the size limits of topics."""
+    """Checks outputs and rows against the size limits of topics, and that outputs for compacted topics have keys."""
 
     def __init__(self, places: Copartitioning, result_bytes_max: int = DEFAULT.result_bytes_max) -> None:
         self.places = places
@@ -43,11 +44,13 @@ class OutputValidator:
         self._result_bytes_max = result_bytes_max
         self._limits: dict[str, int] = {}
         self._partitions: dict[str, int] = {}
+        self._compacted: set[str] = set()
 
     def learn(self, topics: Mapping[str, TopicSpec]) -> None:
-        """Remembers each topic's maximum record size and number of partitions, as the bus reports them."""
+        """Remembers each topic's maximum record size, number of partitions and cleanup policy, as the bus reports them."""
         self._limits = {name: spec.record_bytes_max for name, spec in topics.items()}
         self._partitions = {name: spec.partitions for name, spec in topics.items()}
+        self._compacted = {name for name, spec in topics.items() if spec.cleanup is Cleanup.COMPACT}
 
     def partitions_of(self, topic: str) -> int:
         """Number of partitions of `topic` at the last update; 0 if it did not exist."""
@@ -58,7 +61,7 @@ class OutputValidator:
 
         Raises OutputTooLargeError if an output or a scheduled event exceeds its topic's limit, or if the total is too
         large for one commit. Raises RowTooLargeError for a timer that is too large. The sizes of single table rows were
-        checked earlier.
+        checked earlier. Raises PermanentError for an event without a key if its topic is compacted.
         """
         total = 0
         for output in outputs:
@@ -95,6 +98,8 @@ class OutputValidator:
                 f"{function.name} emitted a record of {size} bytes to {output.topic}, which allows {limit}; "
                 "store large data elsewhere and emit a reference to it"
             )
+        if output.key is None and output.topic in self._compacted:
+            raise errors.PermanentError(f"{function.name}: {validation.keyless(output.topic)}")
         return size
 
 
@@ -306,11 +311,7 @@ class PartitionState:
     def take_shares(self) -> list[CommitBatch]:
         """Removes and returns all results that wait to be committed, as batches in the order of their commits."""
         if self.dirty:
-            last = self._close()
-            for each in self.partitions:
-                if each.watermark.gapped or each.attempts:
-                    last.offsets.setdefault(each.tp, each.position)
-                    last.notes[each.tp] = each.note()
+            self._close()
         shares, self._shares = self._shares, []
         return shares
 
@@ -325,7 +326,9 @@ class PartitionState:
             share.state = {**share.state, (SEEN_TABLE, self.number): digests}
             share.size_bytes += rows_bytes(digests)
         for each in self.partitions:
-            if each.offset_advanced or each.is_note_outdated:
+            if note := each.note():
+                share.notes[each.tp] = note
+            if note or each.offset_advanced or each.is_note_outdated:
                 share.offsets[each.tp] = each.position
                 each.offset_advanced = each.is_note_outdated = False
         if share.state and not share.offsets and self.partitions:
@@ -496,8 +499,12 @@ class Partition:
         The text lists the records after that offset that are already finished, and the failed attempts of other
         records.
         """
+        if not (self.watermark.gapped or self.attempts or self._done):
+            return ""
+        unread = max(self.next_offset, self.position)
+        inherited = [(max(first, unread), end) for first, end in self._done if end > unread]
         texts = (
-            offset_metadata.encode(self.position, self.watermark.ranges()),
+            offset_metadata.encode(self.position, itertools.chain(self.watermark.ranges(), inherited)),
             offset_metadata.encode_attempts(self.position, self.attempts),
         )
         return ";".join(filter(None, texts))

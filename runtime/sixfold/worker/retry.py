@@ -110,15 +110,15 @@ class State(enum.Enum):
 class Circuit:
     """A circuit breaker: stops calling a handler while a dependency is down. Times are monotonic seconds.
 
-    ========== ============================== =========== ==========================================================
+    ========== ============================== =========== ===========================================================
     state      event                          new state   effect
-    ========== ============================== =========== ==========================================================
-    CLOSED     the n-th failure in a row      OPEN        no call begins for `pause_s`
+    ========== ============================== =========== ===========================================================
+    CLOSED     the n-th failure in a row      OPEN        no call begins during the pause, at first `reset_timeout_s`
     CLOSED     a success                      CLOSED      the count begins again
-    OPEN       `pause_s` is over              HALF_OPEN   one call is let through as a trial
-    HALF_OPEN  the trial succeeds             CLOSED      the next pause is `pause_s` again
+    OPEN       the pause is over              HALF_OPEN   one call is let through as a trial
+    HALF_OPEN  the trial succeeds             CLOSED      the next pause is `reset_timeout_s` again
     HALF_OPEN  the trial fails                OPEN        the next pause is twice as long, `pause_max_s` at most
-    ========== ============================== =========== ==========================================================
+    ========== ============================== =========== ===========================================================
 
     Calls that began before the breaker opened may still end. Their failures change nothing; a success closes it. Source
     of the pattern: M. Nygard, "Release It!" (2007), chapter 5.2.
@@ -326,13 +326,13 @@ def decide_after_attempt(
         return StopFunction(describe(error))
     if rule is Rule.PARK:
         return SplitBatch(now_s) if bisect else SendToDeadLetters(describe(error))
-    if bisect:
-        return SplitBatch(now_s + backoff_s(retry, attempt, rng))
-    if attempt >= retry.attempts_max:
+    if attempt >= retry.attempts_max and not bisect:
         return SendToDeadLetters(f"attempt {attempt} of {retry.attempts_max} failed: {describe(error)}")
     wait_s = backoff_s(retry, attempt, rng)
     if isinstance(error, errors.TemporaryError) and error.delay_s is not None:
         wait_s = max(wait_s, error.delay_s)
+    if bisect:
+        return SplitBatch(now_s + wait_s)
     if retry.age_max_s is not None and age_s + wait_s > retry.age_max_s:
         return SendToDeadLetters(
             f"it would be older than age_max_s={retry.age_max_s:g} at the next attempt: {describe(error)}"

@@ -22,6 +22,10 @@ STOP_MAX_S = 3600.0
 FETCH_RECORDS = 2_000
 """Maximum records per fetch for large batches. More would block the event loop for too long."""
 
+EXACTLY_ONCE_BACKLOG = 500
+"""`backlog_records_max` for "exactly-once" if records finish out of order. Only the metadata of the committed offset
+keeps finished records from being repeated, and it has room for about 650 gaps (`bus/offset_metadata.py`)."""
+
 
 class DrainTimeouts(NamedTuple):
     """Maximum duration of each step when partitions are released."""

@@ -36,7 +36,7 @@ from sixfold.worker.dispatcher import Dispatcher
 from sixfold.worker.executor import WorkerSlot
 from sixfold.worker.fetcher import Fetcher, FetchLock
 from sixfold.worker.partition import OutputValidator, Partition, PartitionState
-from sixfold.worker.settings import DEFAULT, REVOKE_SHARE, DrainTimeouts, WorkerSettings
+from sixfold.worker.settings import DEFAULT, EXACTLY_ONCE_BACKLOG, REVOKE_SHARE, DrainTimeouts, WorkerSettings
 from sixfold.worker.timer_service import TimerService
 
 # Detection of stuck workers: there is work, the bus responds, and nothing moves. Free of I/O and time.
@@ -157,6 +157,9 @@ class Worker:
         """
         self.function = function
         self.counters = counters or Counters(function.name)
+        if function.delivery == "exactly-once" and function.ordering != "partition":
+            backlog = min(limits.backlog_records_max, EXACTLY_ONCE_BACKLOG)
+            limits = dataclasses.replace(limits, backlog_records_max=backlog)
         if function.batch is not None:
             held = function.concurrency + 1  # one batch that each slot handles, and one that fills up
             limits = limits.for_batches(function.batch, held, by_partition=function.ordering == "partition")

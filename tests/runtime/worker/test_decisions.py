@@ -13,11 +13,13 @@ from hypothesis import strategies as st
 from tests.runtime.sample_events import StoredRows
 
 from sixfold import PermanentError, Retry, TemporaryError
-from sixfold.bus.base import Record, TopicPartition
+from sixfold.bus import offset_metadata
+from sixfold.bus.base import NewRecord, Record, TopicPartition
 from sixfold.context import UndeclaredEmitError, UndeclaredTableError
+from sixfold.errors import UsageError
 from sixfold.function import Breaker, Ordering
 from sixfold.worker import retry
-from sixfold.worker.partition import OffsetTracker, Partition
+from sixfold.worker.partition import OffsetTracker, Partition, PartitionState
 from sixfold.worker.queues import Item, QueueSet, RecordQueue
 from sixfold.worker.worker import JOINING_LOOKS, LOOKS, ProgressSnapshot, Watchdog
 from sixfold_events import DecodeError
@@ -36,6 +38,7 @@ RETRIED = (TemporaryError("later"), retry.AttemptTimeoutError("slow"), ValueErro
         *((error, 2, retry.RetryAt(1002.0, 3)) for error in RETRIED),
         *((error, 3, "attempt 3 of 3") for error in RETRIED),
         (TemporaryError(delay_s=7.5), 1, retry.RetryAt(1007.5, 2)),
+        (TemporaryError(delay_s="30"), 1, retry.RetryAt(1030.0, 2)),  # type: ignore[arg-type]
         (TemporaryError(delay_s=0.1), 1, retry.RetryAt(1001.0, 2)),
         (retry.AbandonedError("revoked"), 3, retry.ABANDON),
         (UndeclaredEmitError("emits"), 3, retry.StopFunction),
@@ -52,6 +55,13 @@ def test_the_outcome_of_an_attempt_decides_what_follows(
         assert expected in found.reason
     else:
         assert found == expected or (expected is retry.StopFunction and isinstance(found, retry.StopFunction))
+
+
+def test_delay_s_applies_to_the_halves_of_a_batch_and_has_a_limit() -> None:
+    found = retry.decide_after_attempt(EVEN, 3, TemporaryError(delay_s=60), 1000.0, random.Random(0), bisect=True)
+    assert found == retry.SplitBatch(1060.0)
+    with pytest.raises(UsageError, match="at most a year"):
+        TemporaryError(delay_s=1.8e12)
 
 
 @pytest.mark.parametrize(("attempt", "even_s"), [(1, 1), (4, 8), (8, 100), (100_000, 100)])
@@ -202,6 +212,16 @@ def test_the_committed_offset_never_passes_an_unfinished_record(offsets: list[in
     mark.begin([20_000])
     assert not mark.read_to(20_005), "an unfinished record comes first"
     assert (mark.finish(20_000), mark.position) == (True, 20_005)
+
+
+def test_each_commit_notes_the_finished_records_of_earlier_owners_too() -> None:
+    tp, state = TopicPartition("t", 0), PartitionState(0, StoredRows(), share_bytes_max=1)
+    owner = Partition(tp, StoredRows(), state=state, note=offset_metadata.encode(0, [(3, 5), (7, 9)]))
+    for each in owner.take_in([record(0, offset) for offset in range(4)])[1:]:
+        owner.add_output([NewRecord("out", b"v")], {}, 1)
+        owner.complete(each)
+    noted = [offset_metadata.decode(share.offsets[tp], share.notes.get(tp, "")) for share in state.take_shares()]
+    assert noted == [[(1, 2), (3, 4), (4, 5), (7, 9)], [(1, 4), (4, 5), (7, 9)]]
 
 
 SIGHT = ProgressSnapshot(joined=True, fetches=1, moved=(1, 1), waits=False, backlog=0, settling=False)

@@ -14,14 +14,14 @@ from pathlib import Path
 import msgspec
 import pytest
 from structlog.testing import capture_logs
-from tests.runtime.sample_events import ONE, Order, batched, logged, noting, orders, record_of
+from tests.runtime.sample_events import ONE, Order, batched, logged, noting, orders, record_of, until_committed
 from tests.support import cpu_app, leftovers
 from tests.support.cpu_app import Done, Job, many, work
 from tests.support.waiting import becomes, deliver, eventually
 
-from sixfold import Context, Retry, TemporaryError, function
+from sixfold import Context, Event, Retry, TemporaryError, function, request_reply
 from sixfold.bus import BusRefusedError, Cleanup, NewRecord, TopicPartition, TopicSpec
-from sixfold.bus.base import Header
+from sixfold.bus.base import Header, Record
 from sixfold.clock import SystemClock
 from sixfold.errors import DeclarationError
 from sixfold.function import AnyFunction
@@ -249,6 +249,45 @@ async def test_a_dead_letter_that_cannot_be_stored_delays_only_its_partition() -
             assert len(await harness.dead_letters(take)) == 1
             assert await committed() == [1, 200]
     assert handled == list(range(200))
+
+
+async def test_a_delayed_commit_does_not_store_its_note_with_a_later_offset() -> None:
+    @function(on=Order, ordering="none", concurrency=2, on_failure=FAILURES)
+    async def take(order: Order, ctx: Context) -> None:
+        await eventually(lambda: logged(logs, "park.waiting"), "the dead letter of the next record is rejected")
+
+    compacted, first = TopicSpec(name=FAILURES, partitions=1, cleanup=Cleanup.COMPACT), TopicPartition("shop.orders", 0)
+    with capture_logs() as logs:
+        async with Harness(take, topics=[*ONE, compacted], limits=LIMITS_QUICK, clock=SystemClock()) as harness:
+            await harness.publish_records(good(0), broken(10, key=None))
+            await eventually(lambda: harness.worker(take).counters.records == 2, "both are finished")
+            await harness.bus.alter_topic(msgspec.structs.replace(compacted, cleanup=Cleanup.DELETE))
+            await until_committed(harness, "take", 2)
+            await harness.stop()
+            async with harness.bus.assign([first], group="take") as consumer:
+                assert await consumer.metadata(first) == ""
+
+
+async def test_an_event_without_a_key_for_a_compacted_topic_fails_only_its_record() -> None:
+    class Note(Event, topic="notes"):
+        number: int
+
+    @function(on=Order, emits=Note)
+    async def note(order: Order, ctx: Context) -> None:
+        ctx.emit(Note(number=order.number))
+
+    async with Harness(note, topics=[TopicSpec(name="notes", cleanup=Cleanup.COMPACT)]) as harness:
+        await deliver(harness, Order(number=1))
+        (letter,) = await harness.dead_letters(note)
+    assert "has no key" in letter.error_message
+
+
+def test_an_odd_request_or_error_does_not_prevent_a_dead_letter() -> None:
+    def request(partition: bytes) -> Record:
+        return Record("t", 0, 0, 0, None, b"", [(request_reply.HEADER, partition)])
+
+    assert request_reply.failure(request(b"0"), "f", ValueError("half of \ud83d"), ManualClock()) is not None
+    assert request_reply.partition_of(request(b"0" * 10)) is None
 
 
 @pytest.mark.parametrize("may_change", [True, False])

@@ -15,6 +15,7 @@ from tests.runtime.sample_events import (
     Bill,
     Order,
     Payment,
+    batched,
     billed,
     noting,
     orders,
@@ -99,7 +100,28 @@ async def test_records_finished_before_a_stop_or_a_crash_are_not_repeated() -> N
     assert {number for number, count in handled.items() if count > 1} == {0, 77}
 
 
-async def test_events_of_two_topics_update_a_row_in_turn() -> None:
+async def test_exactly_once_repeats_no_record_that_finished_between_many_failed_ones() -> None:
+    clock = ManualClock()
+
+    @function(on=Order, emits=[Bill], ordering="none", delivery="exactly-once", retry=Retry(backoff_s=10))
+    async def bill(order: Order, ctx: Context) -> None:
+        if order.number % 2 == 0 and not clock.monotonic():
+            raise TemporaryError
+        ctx.emit(Bill(number=order.number))
+
+    async with Harness(bill, topics=ONE, clock=clock) as harness:
+        await harness.publish(*orders(2_800))
+        worker = harness.worker(bill)
+        await eventually(lambda: worker._fetcher._paused or worker.counters.attempts == 2_800, "it takes no more")
+        await harness.stop()
+        clock.advance(20)
+        harness.start()
+        await harness.until_idle()
+        assert await billed(harness) == list(range(2_800))
+
+
+@pytest.mark.parametrize("in_batches", [False, True])
+async def test_events_of_two_topics_update_a_row_in_turn(in_batches: bool) -> None:
     rng = random.Random(0)
 
     @function(on=[Order, Payment], tables=["counts"], concurrency=8)
@@ -109,7 +131,7 @@ async def test_events_of_two_topics_update_a_row_in_turn() -> None:
             await asyncio.sleep(0)
         ctx.table("counts").put(str(event.number), before + 1)
 
-    async with Harness(count) as harness:
+    async with Harness(batched(count, 400, window_s=1) if in_batches else count) as harness:
         await deliver(harness, *(rng.choice((Order, Payment))(number=number % 5) for number in range(400)))
         assert await harness.table(count, "counts") == dict.fromkeys("01234", 80)
 
