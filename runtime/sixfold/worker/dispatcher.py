@@ -177,6 +177,7 @@ class Dispatcher:
         """Drops all state of the revoked `partition`."""
         self.give_up(partition)
         partition.owned = False
+        partition.abandon_gap()
         self._lanes.remove(partition)
 
     def end(self, partitions: Collection[Partition]) -> int:
@@ -273,6 +274,7 @@ class Dispatcher:
             self._progressed()
             self._on_change()
             self._sliced.set()
+            self._quiet.set()  # a batch may finish some time after its handler
             if self._settler.full:
                 await self._settler.room()
             elif clock.monotonic() - begun_s > self._slow_s:

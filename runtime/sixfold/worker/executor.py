@@ -270,9 +270,17 @@ class ChildProcess(asyncio.SubprocessProtocol):
 
     async def start(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
         """Starts the process. Call it once. Raises OSError."""
-        ours, theirs = socket.socketpair()
+        try:
+            ours, theirs = socket.socketpair()
+        except OSError:
+            self.closed.set()
+            raise
         with theirs:
-            self._reader, self._writer = await asyncio.open_connection(sock=ours)
+            try:
+                self._reader, self._writer = await asyncio.open_connection(sock=ours)
+            except BaseException:
+                self.closed.set()
+                raise
             output = None if self._printed is None else asyncio.subprocess.PIPE
             try:
                 await asyncio.get_running_loop().subprocess_exec(
@@ -547,6 +555,13 @@ class HandlerExecutor:
         for future in ended:
             if not future.cancelled():
                 future.exception()
+
+    def abandon(self, runner: WorkerSlot) -> None:
+        """Gives later calls new threads if the cancelled call of `runner` still runs, because it may never end."""
+        call, runner.thread = runner.thread, None
+        if call is not None and not call.done() and self._pool is not None:
+            self._pool.shutdown(wait=False)
+            self._pool = None
 
     def close(self) -> None:
         """Stops accepting calls. Kills child processes; running threads are left to finish."""

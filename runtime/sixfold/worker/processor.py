@@ -197,6 +197,8 @@ class Processor(abc.ABC):
         reason = runner.take_interrupt()
         if error is not None and first is not None and isinstance(reason, retry.AttemptTimeoutError):
             await self._caller.outlast(runner, first)
+        elif error is not None:
+            self._caller.abandon(runner)
         return None if error is None else reason
 
     def _skipped(self, reason: SkipReason, record: Record) -> None:
@@ -395,6 +397,7 @@ class RecordProcessor(Processor):
                 continue
             left -= 1
             if attempt > attempts_max:
+                self._uncalled()
                 self._park_untried(item, attempt - 1)
                 continue
             if record.offset > partition.highest:
@@ -426,7 +429,7 @@ class RecordProcessor(Processor):
                 elif digest is not None and await self._known(partition, digest):
                     skip = SkipReason.DUPLICATE
                 else:
-                    if opens:
+                    if opens and isinstance(event, Event):
                         event = await encryption.decrypt(process, function, event)
                     if cpu_bound:
                         await self._caller.prepare(runner)

@@ -81,7 +81,7 @@ async def run_with_watchdog(
 async def _watch(worker: Worker, stopping: asyncio.Event, clock: clocks.Clock, limits: WorkerSettings) -> None:
     """Raises StuckError once `worker` is stuck.
 
-    Ends when `stopping` is set, because a stop has its own timeouts.
+    Raises nothing once `stopping` is set, because a stop has its own timeouts.
     """
     dog = Watchdog()
     while True:

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import dataclasses
 import datetime
-from typing import Any
+from decimal import Decimal
+from typing import Annotated, Any
 
 import msgspec
 import pytest
 from tests.runtime.sample_events import ONE, noting, record_of
 from tests.support.waiting import deliver, eventually
 
-from sixfold import Batch, Breaker, Context, Event, Retry, TemporaryError, function
-from sixfold.bus import EARLIEST, LATEST, NewRecord, TopicSpec
+from sixfold import Batch, Breaker, Context, Event, Field, Retry, TemporaryError, Tombstone, function
+from sixfold.bus import EARLIEST, LATEST, NewRecord, TopicPartition, TopicSpec, offset_metadata
 from sixfold.bus.base import Start
 from sixfold.function import FunctionDefinitionError
 from sixfold.testing import LIMITS, Harness
@@ -22,6 +23,11 @@ class Order(Event, topic="shop.orders", key="number"):
     number: int
     country: str = "de"
     tags: list[str] = msgspec.field(default_factory=list)
+
+
+class Priced(Event, topic="shop.orders", format="json"):
+    number: int
+    price: Decimal
 
 
 GERMAN = {"value": {"country": ["de"]}}
@@ -51,6 +57,25 @@ async def test_a_filter_can_use_each_part_of_a_record(pattern: Any, expected: li
             await deliver(harness, record_of(order, timestamp_ms=5, **named))
         assert harness.worker(take).counters.skipped == len(orders) - len(expected)
         assert await harness.dead_letters(take) == []
+    assert seen == expected
+
+
+@pytest.mark.parametrize(
+    ("pattern", "expected"),
+    [
+        ({"attributes": {"source": ["/0.30"]}}, [0]),
+        ({"value": {"price": [{"numeric": [">", 0, "<=", 0.3]}]}}, [0]),
+        ({"value": {"price": [0.3, "5.00"]}}, [0, 1]),
+    ],
+)
+async def test_a_filter_sees_decimals_and_structured_attributes(pattern: Any, expected: list[int]) -> None:
+    seen: list[int] = []
+    async with Harness(noting(seen, on=Priced, filter=pattern), topics=ONE) as harness:
+        for number, price in enumerate(("0.30", "5.00", "sNaN")):
+            whole = {"specversion": "1.0", "id": price, "type": "priced", "source": f"/{price}"}
+            value = msgspec.json.encode({**whole, "data": {"number": number, "price": price}})
+            headers = [("content-type", b"application/cloudevents+json")]
+            await deliver(harness, NewRecord("shop.orders", value, headers=headers))
     assert seen == expected
 
 
@@ -115,6 +140,33 @@ async def test_skipped_records_do_not_affect_the_breaker(batch: Batch | None) ->
     down = [at for at in calls if at < 300]
     assert 3 + 4 <= len(down) <= 3 + 6, "three that opened it, then one trial a minute"
     assert len(calls) == len(down) + 4
+
+
+async def test_a_record_without_attempts_left_does_not_use_up_the_test_call() -> None:
+    @function(on=Order, breaker=Breaker(failure_threshold=1), retry=Retry(attempts_max=1))
+    async def take(order: Order, ctx: Context) -> None:
+        raise ConnectionError("the bank does not answer")
+
+    first = TopicPartition("shop.orders", 0)
+    async with Harness(take, topics=ONE) as harness:
+        await harness.stop()
+        async with harness.bus.assign([first], group="take") as consumer:
+            await consumer.commit(offsets={first: 0}, metadata={first: offset_metadata.encode_attempts(0, {1: 1})})
+        harness.start()
+        await deliver(harness, *(Order(number=number) for number in range(3)))
+        assert [letter.offset for letter in await harness.dead_letters(take)] == [0, 1, 2]
+
+
+async def test_a_function_with_encrypted_fields_gets_tombstones() -> None:
+    class Card(Event, topic="cards", key="owner"):
+        owner: str
+        number: Annotated[str, Field(encrypted=True, key="alias/cards")]
+
+    seen: list[Any] = []
+    take = function(on=Card, name="take", tombstones=True)(lambda card, ctx: seen.append(card))
+    async with Harness(take) as harness:
+        await deliver(harness, NewRecord("cards", None, b"ada"))
+    assert seen == [Tombstone(Card, "ada")]
 
 
 @pytest.mark.parametrize(

@@ -6,23 +6,37 @@ import asyncio
 import collections
 import contextlib
 import dataclasses
+import datetime
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 import pytest
 from structlog.testing import capture_logs
-from tests.runtime.sample_events import ONE, Bill, Order, beside, billed, logged, noting, orders, until_committed
+from tests.runtime.sample_events import (
+    ONE,
+    Bill,
+    Order,
+    beside,
+    billed,
+    logged,
+    noting,
+    orders,
+    record_of,
+    until_committed,
+)
 from tests.support.waiting import eventually
 from tests.support.wrapped import WrappedBus
 
-from sixfold import Breaker, Context, Retry, TemporaryError, errors, function
-from sixfold.bus import BusUnavailableError, DiskFullError, FencedError, TopicSpec, UnknownTopicError
+from sixfold import Batch, Breaker, Context, Retry, TemporaryError, errors, function
+from sixfold.bus import BusUnavailableError, DiskFullError, FencedError, TopicPartition, TopicSpec, UnknownTopicError
 from sixfold.function import AnyFunction
 from sixfold.testing import LIMITS, Harness, ManualClock
 from sixfold.worker import runner, settings
 from sixfold.worker.worker import LOOKS, Worker
 
 FOUR = [TopicSpec(name="shop.orders", partitions=4)]
+FIRST = TopicPartition("shop.orders", 0)
 
 
 def shares(*workers: Worker | None) -> list[int]:
@@ -104,6 +118,56 @@ async def test_a_rebalance_does_not_repeat_a_running_record() -> None:
             await harness.until_idle()
         assert await harness.dead_letters(moving) == []
     assert handled == dict.fromkeys(range(200), 1)
+
+
+async def test_a_sync_handler_that_outlasts_a_rebalance_blocks_no_later_call() -> None:
+    release, calls = threading.Event(), list[int]()
+
+    @function(on=Order)
+    def hung(order: Order, ctx: Context) -> None:
+        calls.append(order.number)
+        if order.number == 0:
+            release.wait()
+
+    async with Harness(hung, topics=FOUR, limits=dataclasses.replace(LIMITS, revoke_s=0.05)) as harness:
+        try:
+            await harness.publish_records(record_of(Order(number=0), partition=0))
+            await eventually(lambda: calls, "the handler runs")
+            await harness.worker(hung).on_revoked([FIRST])
+            await harness.publish_records(record_of(Order(number=1), partition=1))
+            await eventually(lambda: calls == [0, 1], "another partition goes on")
+        finally:
+            release.set()
+
+
+async def test_no_record_of_a_lost_partition_is_begun() -> None:
+    gate, handled = asyncio.Event(), list[str]()
+
+    @function(on=Order, ordering="key", concurrency=2)
+    async def take(order: Order, ctx: Context) -> None:
+        if order.text == "slow":
+            await gate.wait()
+        handled.append(order.text)
+
+    async with Harness(take, topics=ONE) as harness:
+        await harness.publish(Order(number=0, text="slow"), Order(number=0, text="behind"), Order(number=1))
+        await eventually(lambda: handled, "the other key is handled")
+        await harness.worker(take).on_lost([FIRST])
+        gate.set()
+    assert "behind" not in handled
+
+
+async def test_a_stop_notices_a_batch_that_finishes_after_its_handler() -> None:
+    @function(on=Order, emits=Bill, batch=Batch(window_s=0))
+    async def remind(orders: list[Order], ctx: Any) -> None:
+        await eventually(lambda: not ctx.items[0][1].accepting, "the worker stops")
+        ctx[0].schedule(datetime.timedelta(hours=1), Bill(number=0), name="the first name needs a call of the bus")
+
+    with capture_logs() as logs:
+        async with Harness(remind, topics=ONE, limits=dataclasses.replace(LIMITS, drain_s=20)) as harness:
+            await harness.publish(Order(number=0))
+            await eventually(lambda: harness.worker(remind).calls(), "the handler runs")
+    assert not logged(logs, "drain.abandoned")
 
 
 async def test_a_member_that_releases_too_late_is_fenced_and_continues() -> None:
