@@ -165,6 +165,7 @@ def test_a_silent_copy_gets_a_word_now_and_then_and_no_data() -> None:
     assert 8 <= len(sent) <= 16
     plan.on_ack(known["a1"], E1, 500.0)
     assert plan.due(known, 600.0) == [Fill("a1", 1, 1000)]
+    assert all(plan.due(known, 60.0 * minute) for minute in range(11, 24 * 60)), "it is silent for a day"
 
 
 def test_a_copy_that_lost_its_log_is_admitted_when_it_lacks_nothing() -> None:

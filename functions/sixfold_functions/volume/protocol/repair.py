@@ -153,7 +153,7 @@ class RepairPlan:
                 patience_s = max(patience_s, self._much_s)
             continues = gap.sent_lsn > 0
             return continues or now - gap.since >= patience_s
-        wait_s: float = min(self._retry_s * 2**gap.silent, self._silence_s_max)
+        wait_s: float = min(self._retry_s * 2 ** min(gap.silent, 30), self._silence_s_max)
         return now - max(gap.tried_at, gap.since) >= wait_s
 
     def sent(self, copy: str, last_lsn: int, now: float) -> None:

@@ -242,7 +242,7 @@ class MembershipNotifier:
         told = self._told.get(ack.copy)
         if told is not None and told.key == membership.key:
             silent = told.silent if told.said == said else 0
-            if now - told.at < min(self._retry_s * 2**silent, self._silence_s_max):
+            if now - told.at < min(self._retry_s * 2 ** min(silent, 30), self._silence_s_max):
                 return False
         self._told[ack.copy] = _Notification(membership.key, now, said, silent + 1)
         return True
