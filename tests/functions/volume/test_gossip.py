@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 
 import pytest
@@ -15,10 +16,12 @@ from tests.functions.volume.sample_events import E1, E2, ack, batch
 from tests.support.waiting import eventually
 
 from sixfold.bus import reader
-from sixfold.bus.base import TopicPartition, TopicSpec
+from sixfold.bus.base import NewRecord, Position, TopicPartition, TopicSpec
+from sixfold.clock import SystemClock
 from sixfold_events import Event
 from sixfold_events.types.volume import VolumeReadReplied, VolumeRedoBatch
 from sixfold_functions.volume.client import QuorumLostError, WriterSettings
+from sixfold_functions.volume.node_client import NodeClient
 from sixfold_functions.volume.protocol import placement, repair
 
 PEERS = ("b1", "b2", "c1")
@@ -237,3 +240,19 @@ async def test_four_lost_folders_stop_a_volume_until_an_operator_trusts_the_part
     await volume.start(*placement.COPIES)
     await volume.append_each([b"two"])
     assert await volume.read() == [b"one", b"two"]
+
+
+async def test_a_reply_that_waits_for_a_peers_broker_holds_up_no_other(
+    volume: InsideVolume, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    publish, requests = volume.bus.publish, placement.topics(volume.name).node_requests
+
+    async def without_a1(records: Sequence[NewRecord]) -> list[Position]:
+        if (records[0].topic, records[0].partition) == (requests, 0):
+            await asyncio.Event().wait()
+        return await publish(records)
+
+    monkeypatch.setattr(volume.bus, "publish", without_a1)
+    a1 = NodeClient(volume.bus, registry=volume.registry, clock=SystemClock(), volume=volume.name, answer_partition=0)
+    assert await a1.ask_all(["b1"], timeout_s=0.2) == {}
+    assert await volume.read("b1") == []

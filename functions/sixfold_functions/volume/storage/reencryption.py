@@ -125,6 +125,10 @@ class Rewriter:
                 return
             self._disk.rename(new, path)
             self._disk.sync_folder(self._folder)
+        except disk.LogDamagedError:
+            self._log.suspects.add(segment)
+            self.tidy()
+            raise
         except OSError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
                 self.tidy()
@@ -208,7 +212,7 @@ class Rewriter:
     def _damaged(self, path: Path, position: int) -> disk.LogDamagedError:
         return disk.LogDamagedError(
             f"{path}: the frame at byte {position} is damaged, so the segment was not changed and keeps its "
-            f"old data key. {disk.remedy(self._folder, self._label)}"
+            f"old data key until it is repaired. If that fails: {disk.remedy(self._folder, self._label)}"
         )
 
 

@@ -40,7 +40,7 @@ from sixfold_events.types.volume import (
 )
 from sixfold_functions.volume import discovery, disk, topics
 from sixfold_functions.volume.encryption.key_provider import KeyProvider
-from sixfold_functions.volume.node_client import Request
+from sixfold_functions.volume.node_client import QUESTIONS_MAX, Request
 from sixfold_functions.volume.protocol import placement, redo_codec
 from sixfold_functions.volume.storage import garbage_collector, gossip, node, reencryption, scrub, state_sync
 from sixfold_functions.volume.storage.node import StorageNode
@@ -52,7 +52,8 @@ priority."""
 SLICE_BYTES = 512 * 1024
 """Number of bytes that are re-encrypted between two pauses. This takes a few milliseconds, in which the node does
 nothing else."""
-ROOM_RETRY_S = 60.0
+RETRY_S = 60.0
+"""Delay before a failed re-encryption is tried again."""
 
 
 class KeyService:
@@ -91,9 +92,10 @@ class KeyService:
                 raise  # stops the node
             except errors.SixfoldError as refused:
                 error = str(refused)
-        return msgspec.structs.replace(self._state(), request_id=request.request_id, error=error)
+        return msgspec.structs.replace(self.state(), request_id=request.request_id, error=error)
 
-    def _state(self) -> VolumeKeysReplied:
+    def state(self) -> VolumeKeysReplied:
+        """Returns the data keys that the segments use, and what is left to re-encrypt."""
         current = self._copy.keyring.current
         uses: dict[str, KeyUse] = {}
         for held in self._copy.segments():
@@ -120,21 +122,22 @@ class KeyService:
     async def run(self) -> None:
         """Re-encrypts segments until cancelled. If this raises LogFailedError, the storage node must stop."""
         while True:
-            await self._due.wait()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(RETRY_S if self._problem else None):
+                    await self._due.wait()
             self._due.clear()
+            self._problem = ""
             if stale := self._rewriter.stale():
                 await self._rewrite(stale)
 
     async def _rewrite(self, stale: list[reencryption.Held]) -> None:
         self._log.info("re-encryption of segments started", action="volume.reencryption.begins", segments=len(stale))
-        self._problem, failed = "", 0
+        failed = 0
         for held in stale:
             try:
                 await self._rewrite_one(held.segment)
             except NoRoomError as error:
                 self._note(error)
-                await self._clock.sleep(ROOM_RETRY_S)
-                self._due.set()
                 return
             except disk.LogDamagedError as error:
                 self._note(error)
@@ -182,6 +185,8 @@ def grouped(records: Sequence[Record]) -> Iterator[list[Record]]:
 
 
 FETCH_RECORDS_MAX = 500
+PEER_REPLIES_MAX = 2 * QUESTIONS_MAX
+"""Number of replies to one other node that may wait for its broker. Further ones are dropped."""
 
 
 class StorageService:
@@ -213,6 +218,8 @@ class StorageService:
         self._copy, self._room = copy, left
         self._keys = keys
         self._keys_asked: asyncio.Queue[VolumeKeysRequested] = asyncio.Queue()
+        self._peer_replies: dict[asyncio.Task[None], int] = {}
+        """Tasks that send replies to other nodes, with the partition of each."""
         self._registry = registry
         self._clock = clock
         self._topics = placement.topics(volume)
@@ -268,6 +275,7 @@ class StorageService:
                 for task in done:
                     task.result()
             finally:
+                tasks += self._peer_replies
                 for task in tasks:
                     task.cancel()
                 await asyncio.gather(*tasks, return_exceptions=True)
@@ -414,16 +422,34 @@ class StorageService:
 
         A reply to another node goes to that node's `partition` of the request topic. With -1, it goes to the reply
         topic that all clients read.
+
+        The other node's partition has no replica, so its broker may be down for long. Therefore a separate task sends
+        such a reply, and tries only once. The other node repeats its request.
         """
         await self._register()  # a reply contains an acknowledgement
+        if partition < 0:
+            await self._send_reply(answer, partition)
+        elif list(self._peer_replies.values()).count(partition) < PEER_REPLIES_MAX:
+            task = asyncio.create_task(self._reply_to_peer(answer, partition), name="volume-peer-reply")
+            self._peer_replies[task] = partition
+            task.add_done_callback(self._peer_replies.pop)
+
+    async def _reply_to_peer(self, answer: VolumeReadReplied, partition: int) -> None:
+        try:
+            async with asyncio.timeout(gossip.SEVERAL_TIMEOUT_S):
+                await self._send_reply(answer, partition)
+        except (BusError, TimeoutError) as error:
+            self._log.warning("cannot reply to another copy", action="volume.answer.dropped", error=repr(error))
+
+    async def _send_reply(self, answer: VolumeReadReplied, partition: int) -> None:
         try:
             if partition < 0:
                 await self._publish(self._record(answer, self._topics.node_replies))
             else:
-                await self._publish(self._record(answer, self._topics.node_requests, partition))
+                await self._bus.publish([self._record(answer, self._topics.node_requests, partition)])
         except RecordTooLargeError as error:
             # Do not retry: the node could not reply to later requests.
             self._log.warning("a reply is too large to be published", action="volume.answer.dropped", error=str(error))
             if not answer.error:
                 text = f"copy {answer.copy} cannot send its reply: {error}; request fewer records"
-                await self._reply(node.refused(answer, text), partition)
+                await self._send_reply(node.refused(answer, text), partition)
