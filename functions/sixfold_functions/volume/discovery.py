@@ -4,7 +4,7 @@ The membership topic keeps all announcements. The last one is not always the new
 was replaced may have published after the next writer. Use `Listener` to follow changes, and `load` to read once.
 
 The topic also keeps each node's first acknowledgement to a writer. From it, a node with an empty log learns that it is
-not new, but has lost its log.
+not new, but has lost its log. And it names the KMS keys that nodes use, so that a node with an empty log encrypts too.
 """
 
 from __future__ import annotations
@@ -22,7 +22,12 @@ from sixfold import errors
 from sixfold.bus import reader
 from sixfold.bus.base import LATEST, Bus, Consumer, Record, TopicPartition
 from sixfold_events.type_registry import TypeRegistry
-from sixfold_events.types.volume import VolumeMembersAnnounced, VolumeNodeAcknowledged, VolumeReplaceRequested
+from sixfold_events.types.volume import (
+    VolumeKeysReplied,
+    VolumeMembersAnnounced,
+    VolumeNodeAcknowledged,
+    VolumeReplaceRequested,
+)
 from sixfold_functions.volume import topics
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.protocol.membership import FIRST, Membership, of_event
@@ -41,6 +46,8 @@ class MembershipView:
         """Replacement requests without an answer by their ids, oldest first."""
         self.registered: set[str] = set()
         """Nodes that have acknowledged anything to a writer."""
+        self.kms_keys: list[str] = []
+        """KMS keys that nodes have announced, oldest first."""
 
     def hear(self, record: Record) -> VolumeMembersAnnounced | VolumeReplaceRequested | None:
         """Updates the known storage nodes of the volume from one record of the membership topic.
@@ -60,6 +67,8 @@ class MembershipView:
             return event
         if isinstance(event, VolumeNodeAcknowledged) and event.volume == self._volume:
             self.registered.add(event.copy)
+        if isinstance(event, VolumeKeysReplied) and event.volume == self._volume:
+            self.kms_keys += [use.kms_key for use in event.keys if use.current]
         return None
 
 
@@ -106,7 +115,7 @@ class Listener:
 
     @property
     def membership(self) -> Membership:
-        """The membership that was announced last."""
+        """The newest membership that was announced."""
         return self._roster.membership
 
     async def __aenter__(self) -> Self:

@@ -19,7 +19,7 @@ import msgspec
 import structlog
 
 from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, publisher
 from sixfold.bus.base import BusError
 from sixfold.files import object_store, zones
 from sixfold.process import Process
@@ -151,6 +151,8 @@ async def run_storage(process: Process) -> None:
     origin = await restore.origin_of(bus, volume, name, process.registry) if name in placement.COPIES else None
     segments = reencryption.segments(disk, folder)
     named = read(process.options, os.environ)
+    if view.kms_keys and not segments and not named.kms_key:
+        named = dataclasses.replace(named, kms_key=view.kms_keys[-1])  # as the other nodes
     if origin is not None and origin.source == volume and not segments and not named.kms_key:
         backup = archive.Archive(object_store.open_store(origin.url), volume)
         named = dataclasses.replace(named, kms_key=await asyncio.to_thread(kms_key, backup))  # as before it was lost
@@ -163,9 +165,9 @@ async def run_storage(process: Process) -> None:
     keyring = await key_provider.unless_stopped(process, asking)
     if keyring is None or process.stopping.is_set():
         return
-    now_ms = clocks.now_ms(process.clock)
+    now_ms, has_run = clocks.now_ms(process.clock), bool(view.registered)
     if origin is not None:
-        await _restore_first_records(process, origin, name, folder, keyring=keyring, now_ms=now_ms)
+        await _restore_first_records(process, origin, name, folder, keyring=keyring, now_ms=now_ms, has_run=has_run)
     left = FreeSpace(folder, name, process.clock)
 
     def made() -> StorageNode:
@@ -181,6 +183,8 @@ async def run_storage(process: Process) -> None:
             await quarantine(process, disk, folder, damage, volume=volume, copy=name)
         finally:
             copy.close()
+        if origin is not None:
+            await _restore_first_records(process, origin, name, folder, keyring=keyring, now_ms=now_ms, has_run=has_run)
         copy = made()
         copy.open(clocks.now_ms(process.clock))
         copy.join()  # wherever its partition begins, because it may have acknowledged records that are in neither
@@ -189,6 +193,10 @@ async def run_storage(process: Process) -> None:
             copy.shared.check(origin)
         keys = KeyService(copy, custodian, clock=process.clock)
         keys.begin()
+        if keyring.current is not None and keyring.current.kms_key not in view.kms_keys:
+            source, topic = f"/volumes/{volume}/copies/{name}", placement.topics(volume).membership
+            record = publisher.record_of(keys.state(), source=source, clock=process.clock, partition=0, topic=topic)
+            await bus.publish([record])
         service = StorageService(
             bus,
             copy,
@@ -256,7 +264,7 @@ async def run_backup(process: Process) -> None:
     await process.require_bus().create_topics(topics.specs(volume))
     await key_provider.unless_stopped(process, system.complete(process, volume))
     if "to" in process.options:
-        await _back_up(process, volume, process.options["to"], chosen, lambda: False)
+        await _back_up(process, volume, process.options["to"], chosen, lambda: False, set())
         return
     while not process.stopping.is_set():
         await _back_up_to_current_place(process, volume, chosen)
@@ -268,15 +276,20 @@ async def _back_up_to_current_place(process: Process, volume: str, chosen: setti
     Returns when that URL changes or the process stops.
     """
     *former, url = urls = settings.backup_urls(process.data_dir)
-    for each in set(former) - {url}:
-        await uploader.report(process.require_bus(), volume, each, uploader.ABANDONED_LSN, clock=process.clock)
     if former:  # part of a system's backup, which is only as recent as its oldest part
         chosen = dataclasses.replace(chosen, empty_every_s=chosen.every_s)
-    await _back_up(process, volume, url, chosen, lambda: settings.backup_urls(process.data_dir) != urls)
+    await _back_up(
+        process, volume, url, chosen, lambda: settings.backup_urls(process.data_dir) != urls, set(former) - {url}
+    )
 
 
 async def _back_up(
-    process: Process, volume: str, url: str, chosen: settings.BackupSettings, moved: Callable[[], bool]
+    process: Process,
+    volume: str,
+    url: str,
+    chosen: settings.BackupSettings,
+    moved: Callable[[], bool],
+    former: set[str],
 ) -> None:
     named = read(process.options, os.environ)
     kept = archive.Archive(object_store.open_store(url), volume)
@@ -285,7 +298,7 @@ async def _back_up(
         return
     following = asyncio.create_task(follow(process, kept, named))  # data keys that somebody makes meanwhile
     try:
-        await uploader.service_of(process, kept, chosen).run(process.stopping, process.ready, moved)
+        await uploader.service_of(process, kept, chosen).run(process.stopping, process.ready, moved, former)
     finally:
         following.cancel()
         await asyncio.gather(following, return_exceptions=True)
@@ -300,11 +313,12 @@ def _days(text: str | None) -> int:
 
 
 async def _restore_first_records(
-    process: Process, origin: VolumeRestored, name: str, folder: Path, *, keyring: Keyring, now_ms: int
+    process: Process, origin: VolumeRestored, name: str, folder: Path, *, keyring: Keyring, now_ms: int, has_run: bool
 ) -> None:
     """Fills the log of a new storage node from a backup, when the node's volume is a restored volume or a clone.
 
-    Does nothing if the node already has a log. Raises KeyAccessDeniedError and the errors of the function
+    Does nothing if the node already has a log. `has_run` says whether the volume has had a writer; only then may the
+    node begin without records that the backup has deleted. Raises KeyAccessDeniedError and the errors of the function
     `restore.build`.
     """
     volume, registry = origin.volume, process.registry
@@ -324,7 +338,7 @@ async def _restore_first_records(
     def work() -> None:
         source.refresh()
         begun = origin
-        if source.start_lsn >= origin.first_lsn and not origin.shared:
+        if has_run and source.start_lsn >= origin.first_lsn and not origin.shared:
             # The backup has deleted these records since. The partition has all later ones.
             begun = msgspec.structs.replace(
                 origin, first_lsn=origin.last_lsn + 1, first_backlink_epoch=origin.last_epoch

@@ -6,6 +6,7 @@ import asyncio
 import shutil
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import structlog
@@ -18,6 +19,7 @@ from tests.functions.volume.backup.sample_backups import (
     batches,
     opened,
     records,
+    service,
 )
 from tests.functions.volume.in_process_cluster import InsideVolume
 from tests.support import buses, naming, waiting
@@ -28,12 +30,13 @@ from sixfold import capability, clock, errors
 from sixfold import clock as clocks
 from sixfold.files import object_store
 from sixfold_functions.volume import services
-from sixfold_functions.volume.backup import archive, uploader, verify
+from sixfold_functions.volume.backup import archive, chain, uploader, verify
 from sixfold_functions.volume.backup import restore as building
 from sixfold_functions.volume.backup.archive import Archive
 from sixfold_functions.volume.backup.chain import Batch, Quiet
 from sixfold_functions.volume.cli import nodes
 from sixfold_functions.volume.disk import OsDisk
+from sixfold_functions.volume.encryption.keyring import KeyMissingError
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.storage import ancestor
 from sixfold_functions.volume.storage.node import StorageNode
@@ -70,6 +73,30 @@ async def test_what_is_acknowledged_reaches_the_backup_without_a_zone_and_after_
     async with volume.client() as client:
         found = await verify.compare(volume.bus, backup(), placement.COPIES, client.reader, volume.registry)
     assert found == (["a1", "a2", "b1", "b2"], [])
+
+
+@pytest.mark.parametrize("is_missing", [True, False], ids=["missing", "damaged"])
+async def test_the_records_of_a_bad_object_are_taken_from_the_copies_again(
+    volume: InsideVolume, backup: Backup, monkeypatch: pytest.MonkeyPatch, is_missing: bool
+) -> None:
+    monkeypatch.setattr(chain, "LADDER", (chain.Step(1, 1 << 42),))  # one window, which ends in the year 2109
+    async with backing_up(volume, backup()):
+        for lsn in (1, 2):
+            await volume.append_each([b"%d" % lsn])
+            await eventually(lambda lsn=lsn: backup().chain.last_lsn == lsn, "it is backed up")  # type: ignore[misc]
+        kept = backup()
+        if is_missing:
+            kept.store.delete(kept.chain.pieces[0].name)
+        else:
+            kept.store.replace(kept.chain.pieces[0].name, b"damaged")
+            kept.note(Quiet(1 << 43, 2))
+        await eventually(lambda: [each.last_lsn for each in backup().chain.pieces] == [2], "one object has both")
+    assert records(backup()) == [b"1", b"2"]
+
+
+async def test_a_missing_data_key_does_not_end_the_service(past: Archive, again: InsideVolume) -> None:
+    with mock.patch.object(uploader.BackupService, "step", side_effect=KeyMissingError("an old key")):
+        await service(again, past)._try()
 
 
 @pytest.mark.parametrize("count", [1, 5])
@@ -239,11 +266,16 @@ async def test_copies_without_the_past_are_never_taken_for_an_empty_volume(
     assert await again.read("a1") == await again.read("c1") == [*said(60), b"new"]
 
 
-async def test_a_copy_that_is_restored_again_after_appends_joins(past: Archive, again: InsideVolume) -> None:
+@pytest.mark.parametrize("how", ["lost", "damaged"])
+async def test_a_copy_that_is_restored_again_after_appends_joins(past: Archive, again: InsideVolume, how: str) -> None:
     await restore(again, past)
     await again.start(*placement.COPIES)
     await again.append_each([b"new"])
-    await again.lose("a1")
+    if how == "lost":
+        await again.lose("a1")
+    else:
+        await again.stop("a1")
+        (again.folder("a1") / "00000001.seg").rename(again.folder("a1") / "00000002.seg")
     await again.start("a1")
     assert await again.state_of("a1") == "joining"
     async with again.writer():
@@ -276,8 +308,14 @@ async def test_a_name_that_a_volume_has_had_is_refused(past: Archive, again: Ins
     with pytest.raises(building.RestoreError, match="volume again already exists"):
         await restore(again, past)
     with pytest.raises(building.RestoreError, match="volume again already has records"):
-        await restore(again, past, build=False)
-    assert await again.read() == [b"mine"]
+        await restore(again, past, build=False, shared=True)
+    assert (await again.read(), archive.clones(past)) == ([b"mine"], [])
+
+
+async def test_a_name_of_which_only_a_backup_is_left_is_refused(past: Archive, again: InsideVolume) -> None:
+    opened(past.whole_store, volume="again").add(batches(1))
+    with pytest.raises(building.RestoreError, match="volume again already has records"):
+        await restore(again, past)
 
 
 async def test_a_moment_that_the_backup_does_not_know_is_refused(past: Archive, again: InsideVolume) -> None:
