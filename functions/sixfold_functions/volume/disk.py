@@ -201,6 +201,14 @@ def remedy(folder: Path, label: str) -> str:
     )
 
 
+def missing(path: Path) -> str:
+    """Error message for a log file that was deleted while the node runs."""
+    return (
+        f"{path} is missing; put the deleted files back, or restart this copy: it begins with an empty log "
+        "and gets all records from the other copies"
+    )
+
+
 def failure(error: OSError, folder: Path, label: str) -> LogFailedError:
     """Converts an OSError of a write or sync in `folder` to LogFullError or LogFailedError. `label` names the node."""
     if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
@@ -288,8 +296,9 @@ class Files:
 
 
 KEPT_BYTES = 128 * 1024 * 1024
-"""Free disk space that new records may not use (see `FreeSpace`). A recovery stores at most 64 MiB in it; without this
-space no writer could take over the volume. An idle writer's batches take 4 MB of it a day."""
+"""Free disk space that new records may not use (see `FreeSpace`). Records of earlier epochs may use it, so that a
+writer can take over the volume. A node that lacks many of those can use it up, and then stops. An idle writer's batches
+take 4 MB of it a day."""
 KEPT_PART = 20
 """On a small disk, the reserved space is the disk's size divided by this number."""
 PLENTY_BYTES = 1 << 30

@@ -7,6 +7,7 @@ import math
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
@@ -32,7 +33,7 @@ from sixfold_functions.volume.protocol import repair
 from sixfold_functions.volume.protocol.acceptor import entry_of
 from sixfold_functions.volume.protocol.log import End, Entry, PrefixState
 from sixfold_functions.volume.protocol.retention import Needs, ReadPoints, collectable_lsn, first_kept, highest_lsn
-from sixfold_functions.volume.storage import index
+from sixfold_functions.volume.storage import index, scrub
 from sixfold_functions.volume.writer import retention
 
 
@@ -393,6 +394,19 @@ def test_a_start_begins_with_the_floor_and_the_index_can_be_made_anew(collected:
         assert collected.is_level()
     collected.write(50)
     assert collected.is_level()
+
+
+async def test_a_damaged_row_of_a_deleted_segment_is_deleted_too() -> None:
+    made = TrimmedVolume(trimmed_lsn=0)
+    copy = made.world.copies["a1"]
+    copy.collector.rows_min = ALL
+    made.write(100)
+    made.trim(200)
+    made.world.disks["a1"].damage(simulated_nodes.A1 / "index", index.ROW_BYTES)
+    copy.mender().rows.suspect = True
+    scrubber = scrub.Scrubber(copy, mock.Mock(), registry=mock.Mock(), clock=made.world.clock, report=mock.AsyncMock())
+    await scrubber._repair_found_damage()
+    assert (scrubber.damaged, made.is_level()) == (0, True)
 
 
 def test_a_copy_starts_whose_first_record_was_not_settled_when_its_second_segment_began() -> None:

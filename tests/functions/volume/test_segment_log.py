@@ -7,7 +7,7 @@ import os
 import random
 from copy import deepcopy
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 from unittest import mock
 
 import msgspec
@@ -39,7 +39,15 @@ from sixfold_functions.volume.encryption.keyring import Keyring
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.storage import frames, index, segment_log, segment_repair
 from sixfold_functions.volume.storage.node import NodeLockedError, StorageNode
-from sixfold_functions.volume.storage.scrub import FILE, Position, Scrub, keep_position, kept_position, repaired_rows
+from sixfold_functions.volume.storage.scrub import (
+    FILE,
+    Position,
+    Scrub,
+    Scrubber,
+    keep_position,
+    kept_position,
+    repaired_rows,
+)
 from sixfold_functions.volume.storage.segment_repair import CorruptRange, NotMendedError
 
 
@@ -90,6 +98,17 @@ def test_a_torn_tail_is_cut_and_what_is_appended_behind_it_is_kept() -> None:
         write(second, 4)
         disk.lose_power(random.Random(seed))
         assert kept(disk) == [1, 2, 4]
+
+
+@PLAIN
+def test_a_stray_file_and_a_torn_record_that_looks_like_a_frame_stop_no_start() -> None:
+    disk = LossyDisk()
+    write(opened(disk), 1)
+    inner = frames.encode(3, [frames.Entry(cast("frames.Kind", 99), 2, b"")])
+    disk.open(disk.segments()[0]).append(frames.encode(3, [frames.Entry(frames.Kind.BATCH, 2, inner + b"x")])[:-1])
+    assert kept(disk) == [1]
+    disk.write(A1 / "00000001 copy.seg", b"")
+    assert kept(disk) == [1]
 
 
 def test_damage_in_the_middle_stops_the_copy_with_a_clear_message() -> None:
@@ -297,6 +316,18 @@ def test_a_copy_from_its_checkpoint_is_the_same_as_one_from_its_whole_log(seed: 
         assert known(world, copy) == from_checkpoint
 
 
+@PLAIN
+def test_a_checkpoint_of_another_version_is_skipped_unless_the_log_begins_with_it() -> None:
+    world = grown(30)
+    with mock.patch.object(world.copies["a1"]._log, "_checkpoint", return_value=b"{}"):
+        world.copies["a1"]._log.roll()
+    restart(world)
+    assert payloads(world) == payloads(world, "b1")
+    world.copies["a1"]._floor.rise(world.copies["a1"]._log.newest, 30)
+    with pytest.raises(LogDamagedError, match="a checkpoint that another version"):
+        restart(world)
+
+
 def test_a_sealed_segment_that_lost_its_end_stops_the_copy() -> None:
     world = grown()
     world.copies["a1"].close()
@@ -326,6 +357,7 @@ def test_a_damaged_index_is_named_and_made_anew_where_it_is_missing() -> None:
     disk.damage(A1 / "index", 100 * index.ROW_BYTES + 3)
     with pytest.raises(LogDamagedError, match=r"/volume/a1/index is damaged.*delete this file and start copy a1"):
         payloads(world, "a1", 100)
+    assert "index is damaged" in world.ask("a1", 101, 1).error, "a peer that asks for batches is told so"
     for lose in (lambda path: disk.damage(path, disk.size(path) - 1), lambda path: disk.cut(path, 500), disk.remove):
         world.copies["a1"].close()
         lose(A1 / "index")
@@ -464,10 +496,34 @@ def test_a_segment_whose_beginning_is_damaged_is_mended_in_plain_only() -> None:
     damage = read_back(world).damages[0]
     assert damage.start == 0
     if world.keys:
-        with pytest.raises((NotMendedError, LogDamagedError)):
-            mend(world, damage)
+        with pytest.raises(NotMendedError, match="its start is damaged"):
+            next(world.copies["a1"].mender().wanted(damage))  # before anything is fetched
         return
     mend(world, damage)
     assert read_back(world).damages == []
     restart(world)
     assert payloads(world) == payloads(world, "b1")
+
+
+@PLAIN
+def test_rows_that_point_into_known_damage_are_not_taken_for_wrong() -> None:
+    world, _ = damaged()
+    scrubber = Scrubber(world.copies["a1"], mock.Mock(), registry=REGISTRY, clock=StillClock(), report=mock.AsyncMock())
+    scrub = Scrub(world.copies["a1"].mender(), Position())
+    for _ in scrub.steps():
+        scrubber._note(scrub)  # as in the background
+    assert scrubber.damaged == 1
+
+
+@PLAIN
+def test_segments_may_be_deleted_during_a_repair() -> None:
+    world, damage = damaged()
+    mender, wrong = world.copies["a1"].mender(), [140]
+    mender.rows.sync()
+    steps = repaired_rows(mender, wrong)
+    next(steps)
+    mender.log.begin_with(damage.segment + 1)
+    list(steps)
+    assert wrong == []
+    with pytest.raises(NotMendedError, match="was deleted"):
+        mender.replacement(damage, {})

@@ -9,6 +9,7 @@ end is a torn write, and an invalid frame with a valid one after it is damage.
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import struct
 import zlib
@@ -149,8 +150,9 @@ def valid_after(data: bytes, start: int) -> int | None:
     """Position of the first valid frame after `start`, or None."""
     position = data.find(MAGIC, start + 1)
     while position >= 0:
-        if decode(data, position) is not None:
-            return position
+        with contextlib.suppress(KeyError, struct.error):  # a user's record may look like the head of a frame
+            if decode(data, position) is not None:
+                return position
         position = data.find(MAGIC, position + 1)
     return None
 

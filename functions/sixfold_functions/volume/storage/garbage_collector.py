@@ -90,6 +90,12 @@ class GarbageCollector:
         self._begin_with(kept, max(compacted_lsn, self._floor.lsn), checkpoint)
         return True
 
+    def delete_old_rows(self) -> None:
+        """Deletes the index rows from before the log's first segment, however few they are. Raises LogFailedError."""
+        checkpoint = self._checkpoint(self._log.first)
+        if checkpoint is not None and checkpoint.index_rows > self._rows.base:
+            self._rows.let_go(checkpoint.index_rows, checkpoint.node.prefix.floor.last_lsn)
+
     def has_old_segments(self) -> bool:
         """Whether there are segments that could be deleted."""
         return self._log.newest > self._log.first

@@ -333,11 +333,15 @@ class StorageNode:
         # The reply contains the node's status even if the records are damaged.
         gone = self._gone(first_lsn)
         places = self.places(first_lsn, last_lsn) if request.count > 0 and not gone else iter(())
-        first = next(places, None) if request.whole_batches else None
+        error = gone if request.count > 0 else ""
+        try:
+            first = next(places, None) if request.whole_batches else None
+        except disk.LogDamagedError as damage:
+            first, places, error = None, iter(()), str(damage)
         places = places if first is None else itertools.chain([first], places)
         values, batches = map(self.value, places), map(self.batch, places)  # only one of the two is used
         found = answer(request, status, values, batches, last_lsn)
-        found = refused(found, gone) if request.count > 0 and gone else found
+        found = refused(found, error) if error else found
         found = msgspec.structs.replace(
             found,
             membership=self.node.membership_event,

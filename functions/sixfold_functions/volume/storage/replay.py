@@ -55,7 +55,8 @@ class Replay:
     def run(self, *, whole: bool) -> bool:
         """Reads the node's log from the newest checkpoint on, or from the start if `whole` is true. Raises LogError.
 
-        Returns False if the newest checkpoint is not usable. In that case, call this method again with `whole=True`.
+        Returns False if the newest checkpoint is not usable. In that case, call this method again with `whole=True`;
+        that call returns True or raises.
         """
         begun = False
         for location, frame in self._log.replay(whole=whole):
@@ -81,15 +82,26 @@ class Replay:
             if whole or not self._rows.trim(0, 0):
                 self._rows.restart(0, 0)
             return True
-        try:
-            checkpoint = msgspec.json.decode(known, type=Checkpoint)
-        except msgspec.DecodeError:
-            return False  # written by another version
+        checkpoint = self._checkpoint(known, needed=whole)
+        if checkpoint is None:
+            return False
         self._restore(checkpoint)
         if whole:
             self._rows.restart(checkpoint.index_rows, self._node.prefix.compacted_lsn)
             return True
         return self._rows.trim(checkpoint.index_rows, self._node.prefix.compacted_lsn)
+
+    def _checkpoint(self, data: bytes, *, needed: bool) -> Checkpoint | None:
+        """Decodes a checkpoint. If another version wrote it, returns None, or raises LogDamagedError if `needed`."""
+        try:
+            return msgspec.json.decode(data, type=Checkpoint)
+        except msgspec.DecodeError as error:
+            if not needed:
+                return None
+            raise disk.LogDamagedError(
+                f"{self._log.path(1).parent}: the log cannot be read without a checkpoint that another version "
+                f"of Sixfold wrote ({error}). {self._remedy()}"
+            ) from error
 
     def _restore(self, checkpoint: Checkpoint) -> None:
         self._node.restore(checkpoint.node)
@@ -111,7 +123,9 @@ class Replay:
         elif entry.kind is frames.Kind.LOST:
             self._lost = True
         elif entry.kind is frames.Kind.CHECKPOINT and not first:
-            self._pass(msgspec.json.decode(entry.data, type=Checkpoint))
+            checkpoint = self._checkpoint(entry.data, needed=self._lost)
+            if checkpoint is not None:
+                self._pass(checkpoint)
 
     def _pass(self, checkpoint: Checkpoint) -> None:
         """Handles a checkpoint that is found in the middle of the log while the log is replayed.

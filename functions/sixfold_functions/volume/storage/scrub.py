@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass
-from pathlib import Path
 
 import msgspec
 import structlog
@@ -82,6 +81,8 @@ class Scrub:
         self.position = begin
         self.damages: list[CorruptRange] = []
         """Damage that was found. The code that repairs it removes it from the list."""
+        self.known: list[CorruptRange] = []
+        """Damage that waits for its repair. Index rows that point into it cannot be checked."""
         self.wrong_rows: list[int] = []
         """Index rows that are damaged or point to a wrong batch."""
 
@@ -156,7 +157,7 @@ class Scrub:
         rows, frame, read = self._mender.rows, None, 0
         number = max(self.position.row, rows.base)
         at: Location | None = None
-        damaged = [(each.segment, each.start, each.end) for each in self.damages]
+        damaged = [(each.segment, each.start, each.end) for each in (*self.known, *self.damages)]
         before = rows.row(number - 1) if number > rows.base else None
         end_lsn = before.last_lsn if before is not None else None
         while number < len(rows):
@@ -201,25 +202,24 @@ def repaired_rows(mender: SegmentRepair, wrong: list[int]) -> Iterator[int]:
     """
     rows = mender.rows
     while wrong:
-        first, last = wrong[0], wrong[0]
-        while last + 1 in wrong:
-            last += 1
+        first = wrong[0]
+        last = first - 1 + next((at for at, number in enumerate(wrong) if number != first + at), len(wrong))
         before = rows.row(first - 1) if first > rows.base else None
         after = rows.row(last + 1) if last + 1 < len(rows) else None
         found: dict[tuple[int, int], tuple[index.Row, int]] = {}
         lsn = (before.last_lsn if before is not None else rows.base_lsn) + 1
         end_lsn = after.first_lsn - 1 if after is not None else mender.node.prefix.compacted_lsn
-        for segment in range(mender.log.first, mender.log.newest + 1):
-            position, size = 0, mender.log.file(segment).size()
-            while position < size and (frame := mender.log.frame_at(Location(segment, position))) is not None:
-                for number in range(len(frame.entries)):
-                    batch = mender.batch(frame, number)
-                    if batch is not None and batch.payloads and lsn <= batch.first_lsn <= end_lsn:
-                        place = index.Place(Location(segment, position), number)
-                        row = index.Row(batch.first_lsn, batch.first_lsn + len(batch.payloads) - 1, place)
-                        found[row.last_lsn, batch.origin_epoch] = row, batch.backlink_epoch
-                position += frame.size
-                yield frame.size
+        for location, frame in mender.readable_frames():
+            for number in range(len(frame.entries)):
+                batch = mender.batch(frame, number)
+                if batch is not None and batch.payloads and lsn <= batch.first_lsn <= end_lsn:
+                    place = index.Place(location, number)
+                    row = index.Row(batch.first_lsn, batch.first_lsn + len(batch.payloads) - 1, place)
+                    found[row.last_lsn, batch.origin_epoch] = row, batch.backlink_epoch
+            yield frame.size
+        if first < rows.base:  # deleted in the meantime
+            wrong[:] = [number for number in wrong if number >= rows.base]
+            continue
         following = mender.batch_at(after.place) if after is not None else None
         epoch = following.backlink_epoch if following is not None else mender.node.prefix.floor_epoch
         for number in range(last, first - 1, -1):
@@ -228,15 +228,7 @@ def repaired_rows(mender: SegmentRepair, wrong: list[int]) -> Iterator[int]:
                 raise disk.LogDamagedError(f"row {number} of the index points to a batch that no longer exists")
             rows.mend(number, known[0])
             end_lsn, epoch = known[0].first_lsn - 1, known[1]
-            wrong.remove(number)
-
-
-def gone(path: Path) -> str:
-    """Error message for a log file that was deleted while the node runs."""
-    return (
-        f"{path} is missing; put the deleted files back, or restart this copy: it begins with an empty log "
-        "and gets all records from the other copies"
-    )
+            del wrong[number - first]
 
 
 def scrub_report(request: VolumeScrubRequested, read: int, total: int, damaged: int) -> VolumeScrubReported:
@@ -414,7 +406,7 @@ class Scrubber:
         damaged = len(found[0]) + len(found[1])
         if self._missing:
             damaged += len(self._missing)
-            error = gone(self._mender.log.path(self._missing[0]))
+            error = disk.missing(self._mender.log.path(self._missing[0]))
         self._asked.remove(request)
         self._progress = 0, 0, 0
         word = scrub_report(request, total, total, damaged)
@@ -448,6 +440,7 @@ class Scrubber:
                 self._log.error("damage found in the index", action="volume.copy.damaged", row=number)
                 self._wrong_rows.add(number)
                 self._retry_at = 0.0
+        scrub.known = list(self._waiting.values())
         scrub.damages.clear()
         scrub.wrong_rows.clear()
 
@@ -461,6 +454,7 @@ class Scrubber:
             log.suspects.discard(segment)
         if rows.suspect:
             scrub = Scrub(self._mender, Position(segment=log.newest))
+            scrub.known = list(self._waiting.values())
             for _ in scrub.rows(log.newest, last=True):
                 await asyncio.sleep(0)
             self._note(scrub)
@@ -481,6 +475,8 @@ class Scrubber:
         problem = ""
         first = self._mender.log.first  # deleted segments need no repair
         self._waiting = {place: damage for place, damage in self._waiting.items() if place[0] >= first}
+        if self._wrong_rows:
+            self._copy.collector.delete_old_rows()  # rows of deleted segments cannot be rebuilt
         self._wrong_rows = {number for number in self._wrong_rows if number >= self._mender.rows.base}
         try:
             if self._waiting:

@@ -45,7 +45,8 @@ class Segments:
 
     def numbers(self) -> list[int]:
         """Numbers of the existing segments, in order. Raises OSError."""
-        return [int(name[: -len(SUFFIX)]) for name in self._disk.names(self._folder) if name.endswith(SUFFIX)]
+        stems = (name.removesuffix(SUFFIX) for name in self._disk.names(self._folder) if name.endswith(SUFFIX))
+        return [int(stem) for stem in stems if stem.isdecimal()]
 
     def note(self, segment: int, size: int) -> None:
         """Remembers the size in bytes of a segment file, so that totals need no disk access."""

@@ -113,13 +113,22 @@ class SegmentRepair:
             return None
         return event if isinstance(event, VolumeRedoBatch) else None
 
+    def readable_frames(self) -> Iterator[tuple[Location, frames.Frame]]:
+        """Yields the frames of each segment, up to its first damage. Skips segments that are deleted meanwhile."""
+        for segment in range(self.log.first, self.log.newest + 1):
+            position, size = 0, self.log.file(segment).size() if segment >= self.log.first else 0
+            while position < size and (frame := self.log.frame_at(Location(segment, position))) is not None:
+                yield Location(segment, position), frame
+                position += frame.size
+
     # -- damaged batches-------------------------------------------------------------------------------------------
 
     def wanted(self, damage: CorruptRange) -> Iterator[list[MissingBatch]]:
         """Yields the batches that were stored in the damaged range, a few at a time, so that the caller can pause.
 
-        Raises LogDamagedError if a row of the index is damaged.
+        Raises LogDamagedError if a row of the index is damaged, and NotMendedError if no repair is possible.
         """
+        self._check_mendable(damage)
         for start in range(self.rows.base, len(self.rows), _ROWS):
             found = []
             for number in range(start, min(start + _ROWS, len(self.rows))):
@@ -162,6 +171,7 @@ class SegmentRepair:
 
         `batches` maps positions in this node's log to the encoded batches that other nodes have sent for them.
         """
+        self._check_mendable(damage)
         smaller = {place: self._smallest(value) for place, value in batches.items()}
         for values in (batches, smaller):
             if (data := self._frames(damage, values)) is not None:
@@ -215,11 +225,6 @@ class SegmentRepair:
             for number in range(max(here, default=0) + 1)
         ]
         if location.position == 0:
-            if self.log.sealing.keyring.current is not None:
-                raise NotMendedError(
-                    f"{self.log.path(location.segment)}: its start is damaged, which contains the key for the "
-                    f"rest. {disk.remedy(self.folder, self._label)}"
-                )
             entries.insert(0, frames.Entry(frames.Kind.SEGMENT, -1, self.log.sealing.about(location.segment)))
         return entries
 
@@ -275,6 +280,14 @@ class SegmentRepair:
                 raise NotMendedError(f"{self._label}: cannot rewrite {path}: {error.strerror}") from error
             raise disk.failure(error, self.folder, self._label) from error
         self.log.replaced(damage.segment)
+
+    def _check_mendable(self, damage: CorruptRange) -> None:
+        self._check_kept(damage)
+        if damage.start == 0 and self.log.sealing.keyring.current is not None:
+            raise NotMendedError(
+                f"{self.log.path(damage.segment)}: its start is damaged, which contains the key for the "
+                f"rest. {disk.remedy(self.folder, self._label)}"
+            )
 
     def _check_kept(self, damage: CorruptRange) -> None:
         if damage.segment < self.log.first:
