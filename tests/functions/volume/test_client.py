@@ -8,11 +8,12 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest import mock
 
 import msgspec
 import pytest
 from tests.functions.volume import in_process_cluster
-from tests.functions.volume.in_process_cluster import FaultyBus, InsideVolume, drawn
+from tests.functions.volume.in_process_cluster import PATIENT, FaultyBus, InsideVolume, drawn
 from tests.functions.volume.sample_events import E1, E2, ack, batch, truncation
 from tests.support.waiting import eventually
 
@@ -22,8 +23,9 @@ from sixfold.bus.base import Bus, TopicSpec
 from sixfold_events import avro
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeBackupAdvanced, VolumeDurableAdvanced, VolumeReadReplied
-from sixfold_functions.volume import discovery, disk, metrics, node_client, settings
+from sixfold_functions.volume import discovery, disk, metrics, node_client, settings, topics
 from sixfold_functions.volume.cli import records as bulk
+from sixfold_functions.volume.cli import status as drawing
 from sixfold_functions.volume.client import (
     ReadPointLostError,
     ReplicaBehindError,
@@ -77,6 +79,14 @@ async def test_what_is_announced_while_a_client_opens_is_heard(tmp_path: Path, m
         await eventually(lambda: client.announced is not None, "the announcement is heard")
         assert client.announced is not None
         assert client.announced.durable_lsn == 7
+
+
+async def test_a_client_that_cannot_open_leaves_no_task(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(discovery, "load", mock.AsyncMock(side_effect=TimeoutError))
+    async with in_process_cluster.opened(tmp_path) as volume:
+        with pytest.raises(TimeoutError):
+            await volume.status()
+        assert not [task for task in asyncio.all_tasks() if task.get_name().startswith("volume-")]
 
 
 class Copies:
@@ -203,7 +213,7 @@ async def test_the_status_shows_a_silent_writer_a_copy_that_is_down_and_a_lackin
 
 async def test_a_backup_that_fell_silent_is_seen_long_before_records_go_without_it(volume: InsideVolume) -> None:
     clock = clocks.SystemClock()
-    for url, lsn in (("file:///old", 3), ("s3://bucket/x", 7), ("s3://bucket/x", 8)):
+    for url, lsn in (("file:///old", 3), ("s3://bucket/x", 7), ("s3://bucket/x", 8), ("file:///left", 1 << 62)):
         event = VolumeBackupAdvanced(volume=volume.name, backup=url, last_lsn=lsn)
         await volume.bus.publish([publisher.record_of(event, source="/test", clock=clock)])
     just_now = await volume.status()
@@ -364,6 +374,38 @@ async def test_what_apply_raises_ends_the_replica_and_whoever_waits_learns_it(vo
         assert replica.read_point == 0
 
 
+async def test_no_later_record_is_applied_after_apply_has_raised() -> None:
+    apply = mock.Mock(side_effect=[ArithmeticError, None])
+    replica = VolumeReplica(mock.Mock(), registry=capability.installed().registry, apply=apply)
+    for lsn in (1, 2):
+        replica.core.on_redo(batch(lsn, lsn, vdl=lsn))
+        with pytest.raises(ArithmeticError):
+            await replica.apply()
+    assert (apply.call_count, replica.read_point) == (1, 0)
+
+
+async def test_a_change_of_copy_does_not_interrupt_apply(volume: InsideVolume) -> None:
+    faulty, moves = FaultyBus(volume.bus), list[asyncio.Task[None]]()
+
+    async def slow(point: ConsistencyPoint) -> None:
+        moves.append(asyncio.create_task(replica._follow()))
+        await asyncio.sleep(0)
+
+    async with volume.writer(settings=PATIENT) as writer, following(volume, faulty, apply=slow) as (replica, _):
+        faulty.silence(placement.topics("default").durable, ["a1"])  # so the task that reads the redo applies
+        await writer.append([b"one"])
+        await (await eventually(lambda: moves, "apply is called"))[0]
+        assert replica.read_point == 1
+
+
+async def test_a_replica_of_new_records_begins_at_the_announced_lsn_if_no_copy_responds(tmp_path: Path) -> None:
+    async with in_process_cluster.opened(tmp_path, *topics.specs()) as volume:
+        await publisher.Publisher(volume.bus, source="/test").publish(announcement(E1, 7))
+        with mock.patch.object(node_client.NodeClient, "ask_all", return_value={}):
+            async with following(volume, start_lsn=None) as (replica, _):
+                assert replica.read_point == 7
+
+
 async def test_the_writer_counts_where_its_replicas_read_and_they_hear_the_mark(volume: InsideVolume) -> None:
     async with volume.writer() as writer:
         counted = writer.read_points.points
@@ -381,3 +423,7 @@ async def test_the_writer_counts_where_its_replicas_read_and_they_hear_the_mark(
                     point()
             await eventually(lambda: counted.readers() == {"r1": 3}, "the replica reads the newest state again")
         await eventually(lambda: not counted.readers(), "one that stops says so")
+
+
+def test_control_characters_of_a_record_do_not_reach_the_terminal() -> None:
+    assert drawing.line(1, b"a\x07b\n").split() == ["1", r"a\u0007b\n"]

@@ -36,17 +36,19 @@ from tests.simulation.world import World
 from tests.support.waiting import eventually
 
 from sixfold import errors
+from sixfold.clock import SystemClock
 from sixfold.files import system_file
 from sixfold_events.types.volume import VolumeKeysReplied
 from sixfold_functions.kms.client import KmsError, NoAnswerError
 from sixfold_functions.volume import services, topics
+from sixfold_functions.volume.cli import keys as key_commands
 from sixfold_functions.volume.disk import LogDamagedError
 from sixfold_functions.volume.encryption import file_cipher, key_provider, keyring, kms_session
 from sixfold_functions.volume.encryption import settings as encryption_settings
 from sixfold_functions.volume.encryption.file_cipher import DataKey, FileCipher
 from sixfold_functions.volume.encryption.keyring import KeyMissingError, Keyring, KeyWrongError
 from sixfold_functions.volume.protocol import placement
-from sixfold_functions.volume.storage import frames, reencryption, segment_cipher, segment_log
+from sixfold_functions.volume.storage import frames, reencryption, segment_cipher, segment_log, service
 from sixfold_functions.volume.storage.reencryption import NoRoomError, Rewriter
 
 
@@ -319,6 +321,29 @@ def test_a_damaged_segment_is_named_and_stays_as_it_is(full: World) -> None:
             list(rewriter.rewrite(held.segment))
     assert disk.open(path).read_at(0, 1 << 20) == before
     assert [held.segment for held in rewriter.stale()] == [2]
+    assert full.copies["a1"].mender().log.suspects == {2}
+
+
+async def test_reencryption_goes_on_once_a_damaged_segment_is_repaired(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(service, "RETRY_S", 0.01)
+    world = grown(20)
+    world.disks["a1"].damage(A1 / "00000001.seg", 2000)
+    rotate(world)
+    keys = service.KeyService(world.copies["a1"], mock.Mock(), clock=SystemClock())
+    with capture_logs() as said:
+        async with asyncio.TaskGroup() as tasks:
+            running = tasks.create_task(keys.run())
+            await eventually(lambda: any(each.get("failed") for each in said), "one segment is left")
+            world.disks["a1"].damage(A1 / "00000001.seg", 2000)  # flips the bit back
+            await eventually(lambda: not world.copies["a1"].rewriter().stale(), "none is left")
+            running.cancel()
+
+
+async def test_rotate_key_does_not_wait_for_a_copy_whose_rotation_failed() -> None:
+    state = VolumeKeysReplied(volume="default", copy="a1", request_id="", left_files=1, error="denied")
+    found = [key_commands.CopyKeys(copy="a1", answers=True, state=state, error=state.error)]
+    process = mock.Mock(clock=mock.Mock(sleep=mock.AsyncMock(side_effect=AssertionError("it waits"))))
+    assert await key_commands._finished(process, mock.Mock(), found, quiet=True) == found
 
 
 ALIAS = "alias/volume"
@@ -464,6 +489,9 @@ async def test_a_plain_copy_is_encrypted_once_a_key_is_configured(kms: System, v
     await volume.stop("a1")
     await volume.start("a1")
     assert await volume.read("a1") == [MARK + b"one", MARK + b"two"]
+    await volume.lose("a1")
+    await volume.start("a1")
+    assert [bool(use.data_key) for use in (await keys(volume, "a1")).keys] == [True], "an emptied copy stays encrypted"
 
 
 def test_role_and_token_belong_together() -> None:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import itertools
 from pathlib import Path
+from unittest import mock
 
 import msgspec
 import pytest
@@ -22,6 +24,7 @@ from sixfold_events.types.volume import VolumeNodeAcknowledged
 from sixfold_functions.volume import discovery
 from sixfold_functions.volume.backup import verify
 from sixfold_functions.volume.cli import nodes
+from sixfold_functions.volume.cli.restore import _first_end
 from sixfold_functions.volume.client import QuorumLostError, RequestRefusedError, WriterSettings
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.protocol.acceptor import Acceptor
@@ -184,6 +187,7 @@ def test_copies_are_told_until_they_have_the_word() -> None:
     assert telling.due(tracker, 4.6) == ["b1"]
     tracker.use(joint.settle())
     assert telling.due(tracker, 4.7) == ["a1", "b1"]
+    assert all(telling.due(tracker, 60.0 * minute) for minute in range(1, 24 * 60)), "they are silent for a day"
 
 
 def test_a_removed_copy_is_told_some_times_and_again_once_it_speaks() -> None:
@@ -303,6 +307,16 @@ def test_a_write_quorum_of_three_is_known_to_be_unsafe() -> None:
     assert FOUR_OF_SIX.is_safe()
     assert not Quorum(write=3).is_safe()
     assert not Quorum(read=2).is_safe()
+
+
+async def test_serve_goes_on_when_a_replaced_copy_exits() -> None:
+    async def crash_later() -> int:
+        for _ in range(10):
+            await asyncio.sleep(0)
+        return 1
+
+    processes = {"a2": mock.Mock(wait=mock.AsyncMock(return_value=0)), "b1": mock.Mock(wait=crash_later)}
+    assert await _first_end(mock.Mock(processes=processes), asyncio.Event()) == "b1"
 
 
 async def test_a_replacement_whose_new_copy_never_starts_is_cancelled(volume: InsideVolume) -> None:

@@ -128,11 +128,15 @@ async def _finished(process: Process, reader: NodeClient, found: list[CopyKeys],
     columns = TextColumn("re-encrypting"), BarColumn(), DownloadColumn(), TimeRemainingColumn()
     with Progress(*columns, console=output.errors, transient=True, disable=quiet or not total) as progress:
         task = progress.add_task("re-encrypting", total=total)
-        while any(each.state is not None and each.state.left_files and not each.state.problem for each in found):
+        while any(map(_is_reencrypting, found)):
             await process.clock.sleep(LOOK_S)
             found = [each if each.error else await _one(reader, each.copy) for each in found]
             progress.update(task, completed=max(total - _left(found), 0))
     return found
+
+
+def _is_reencrypting(copy: CopyKeys) -> bool:
+    return not copy.error and copy.state is not None and copy.state.left_files > 0 and not copy.state.problem
 
 
 def _left(found: Sequence[CopyKeys]) -> int:

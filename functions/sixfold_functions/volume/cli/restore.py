@@ -111,13 +111,15 @@ def delete(
 
     Example:  sixfold volume delete yesterday --force
     """
-    base_module.run(_delete(ctx, volume, ask=not yes, force=force))
+    if not yes and not typer.confirm(f"Delete volume {volume} with all records that its backup lacks?", err=True):
+        output.fail(errors.UsageError("nothing was deleted"))
+    base_module.run(_delete(ctx, volume, force=force))
     hint = "" if force else f" To bring it back from its backup: sixfold volume restore {volume} --volume {volume}"
     said = f"volume {volume} is deleted.{hint}"
     output.show({"deleted": volume}, as_json=as_json, render=lambda: said)
 
 
-async def _delete(ctx: typer.Context, volume: str, *, ask: bool, force: bool) -> None:
+async def _delete(ctx: typer.Context, volume: str, *, force: bool) -> None:
     specs = topics.specs(volume)
     async with base_module.process(ctx) as process:
         bus, data_dir = process.require_bus(), process.data_dir
@@ -136,8 +138,6 @@ async def _delete(ctx: typer.Context, volume: str, *, ask: bool, force: bool) ->
             await asyncio.to_thread(kept.refresh)
             if not kept.chain.last_lsn:
                 raise errors.UsageError(f"{kept.url} has no records of volume {volume}; to lose them all, add --force")
-        if ask and not typer.confirm(f"Delete volume {volume} with all records that its backup lacks?", err=True):
-            raise errors.UsageError("nothing was deleted")
         await client.delete_volume(bus, data_dir, volume)
 
 
@@ -278,7 +278,8 @@ async def _serve(ctx: typer.Context, volume: str, *, as_json: bool) -> None:
         asyncio.get_running_loop().add_signal_handler(number, stopping.set)
     async with base_module.process(ctx) as process:
         new = "" if await _has_begun(process.require_bus(), volume) else ", new and empty"
-    async with LocalCluster(chosen.data_dir, bus_url=chosen.bus_url, volume=volume) as fleet:
+        copies = (await discovery.load(process.require_bus(), process.registry, volume))[0].membership.members
+    async with LocalCluster(chosen.data_dir, bus_url=chosen.bus_url, volume=volume, copies=copies) as fleet:
         await fleet.start_writer()
         await fleet.start_backup()
         output.show(
@@ -304,8 +305,16 @@ async def _has_begun(bus: Bus, volume: str) -> bool:
 
 
 async def _first_end(fleet: LocalCluster, stopping: asyncio.Event) -> str | None:
-    """Waits until a process ends or `stopping` is set. Returns the name of the process, else None."""
-    waiting = {asyncio.create_task(each.wait()): name for name, each in fleet.processes.items()}
+    """Waits until a process ends unexpectedly or `stopping` is set. Returns the name of the process, else None.
+
+    A storage node that exits with code 0 was replaced or asked to stop. The volume continues without it.
+    """
+
+    async def end(name: str) -> None:
+        if await fleet.processes[name].wait() == 0 and name not in ("writer", "backup"):
+            await stopping.wait()
+
+    waiting = {asyncio.create_task(end(name)): name for name in fleet.processes}
     stop = asyncio.create_task(stopping.wait())
     try:
         done, _ = await asyncio.wait([stop, *waiting], return_when=asyncio.FIRST_COMPLETED)

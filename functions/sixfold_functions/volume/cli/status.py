@@ -9,6 +9,7 @@ from rich.panel import Panel
 from rich.table import Table
 from rich.text import Text
 
+from sixfold.cli import output
 from sixfold.cli.functions import seconds
 from sixfold_functions.volume.client import ReadResult
 from sixfold_functions.volume.protocol import placement, quorum
@@ -205,6 +206,7 @@ def line(lsn: int, record: bytes) -> str:
 
 def _text(payload: bytes) -> str:
     try:
-        return payload.decode()
+        text = payload.decode()
     except UnicodeDecodeError:
         return repr(payload)
+    return text if text.isprintable() else output.plain(text)
