@@ -1,7 +1,8 @@
 """Lets a storage node skip missing records that all other nodes have deleted ("state sync").
 
 The node continues at the oldest record of another node. `protocol/repair.py` decides when this is necessary. While the
-node copies the records from there on, it reports its read position, so that the other nodes keep them.
+node copies the records from there on, it reports its read position. The writer honours that position only once it has
+reached the low-water mark. Until then the other nodes may delete what this node needs, and it skips ahead again.
 """
 
 from __future__ import annotations
@@ -149,7 +150,7 @@ class StateSync:
         return True
 
     async def _hold(self) -> None:
-        """Publishes this node's LSN every second while it catches up, so that its peers keep the records it needs."""
+        """Publishes this node's LSN every second while it catches up, as a reader of the volume does."""
         told = 0
         while True:
             await self._needs.wait()
