@@ -100,8 +100,8 @@ class VolumeState(msgspec.Struct, frozen=True, kw_only=True):
     replacement: str = ""
     """The new node that replaces `replaced`."""
     writer_silent_s: float | None = None
-    """Time since the last batch of a writer that the nodes stored. A writer sends one at least every three seconds.
-    None if there never was a writer."""
+    """Time since the last batch of a writer that the nodes stored. A writer sends one every three seconds, or every
+    ten while the volume has no records. None if there never was a writer."""
     backups: list[BackupState] = []
     """Backups, from their last reports."""
 
@@ -289,14 +289,14 @@ async def held(bus: Bus, registry: TypeRegistry, volume: str, now_ms: int) -> li
 
 
 async def backups(bus: Bus, registry: TypeRegistry, volume: str, now_ms: int) -> list[BackupState]:
-    """The last reported progress of each of the volume's backups."""
+    """The last reported progress of each of the volume's backups, without the locations that it has left."""
     found: dict[str, BackupState] = {}
     for record in await topics.last_records(bus, placement.topics(volume).retention, BACKUP_REPORTS_MAX):
         event = topics.decoded(registry, record)
         if isinstance(event, VolumeBackupAdvanced) and event.volume == volume:
             silent_s = max(now_ms - record.timestamp_ms, 0) / 1000
             found[event.backup] = BackupState(url=event.backup, last_lsn=event.last_lsn, silent_s=silent_s)
-    return [found[url] for url in sorted(found)]
+    return [found[url] for url in sorted(found) if found[url].last_lsn != topics.ABANDONED_LSN]
 
 
 async def tracked(bus: Bus, registry: TypeRegistry, volume: str) -> Tracked | None:

@@ -31,6 +31,8 @@ TOPIC_PATTERN = rf"({'|'.join(map(re.escape, placement.topics(placement.DEFAULT_
 DAY_MS = 24 * 3600 * 1000
 ACKS_BYTES_MAX = 256 * 1024 * 1024
 """Maximum size of a topic with acknowledgements or replies. They are useful only while they are new."""
+ABANDONED_LSN = 1 << 62
+"""The LSN to report for a backup location that is no longer used, so that the nodes keep no records for it."""
 BUS_RETRY_S = 0.2
 RECEIVE_S = 5.0
 """Interval at which reads without records return. All reads use the same ticks, so an idle process wakes up once."""

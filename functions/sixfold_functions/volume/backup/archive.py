@@ -86,6 +86,8 @@ class Archive:
         self._sound: set[Piece] = set()
         """Objects that were read without errors, so smaller objects with the same records can be deleted."""
         self._broken: set[Piece] = set()
+        self.unmergeable: set[Piece] = set()
+        """Objects that a merge found damaged. Merges leave them out until `repair` has replaced them."""
         self._log = structlog.get_logger().bind(volume=volume, store=store.url)
 
     # -- contents -------------------------------------------------------------------------------------------------
@@ -122,6 +124,7 @@ class Archive:
             self.quiets.add(Quiet(begun.at_ms, begun.fork_lsn))
         self._broken &= self.pieces
         self._sound &= self.pieces
+        self.unmergeable &= self.pieces
         self._rechain()
 
     def _read_timeline(self, number: int) -> timeline.Timeline:
@@ -206,7 +209,7 @@ class Archive:
         while self.chain.pieces:
             last = self.chain.pieces[-1]
             try:
-                return self.end_of(last)
+                return self.end_of(last, self.head(last))
             except object_format.ObjectDamagedError as error:
                 self._log.warning(
                     "the last object is damaged; backing up its records again",
@@ -216,12 +219,9 @@ class Archive:
                 self.distrust([last])
         return Tail()
 
-    def end_of(self, piece: Piece) -> Tail:
-        """Returns the LSN, epoch and time of the last record in the backup object `piece`.
-
-        Raises ObjectDamagedError.
-        """
-        epoch = self.head(piece).last_origin_epoch
+    def end_of(self, piece: Piece, head: object_format.Head) -> Tail:
+        """Returns the LSN, epoch and time of the last record in the backup object `piece`, whose header is `head`."""
+        epoch = head.last_origin_epoch
         if piece.stored_lsn and (fork := timeline.forks(self.timelines, self.timeline)[piece.timeline]):
             epoch = fork.fork_epoch
         return Tail(piece.last_lsn, epoch, piece.last_ms)
@@ -252,8 +252,28 @@ class Archive:
         piece = head.piece(level, len(data))._replace(timeline=self.timeline)
         if not self.store.create(piece.name, data):
             self._replace_damaged(piece, data)
-        self.pieces.add(piece)
+        # An earlier object with this name may be listed with another size. It must not be deleted as a duplicate.
+        earlier = {each for each in self.pieces if each.first_lsn == piece.first_lsn and each.name == piece.name}
+        self._broken -= earlier
+        self.unmergeable -= earlier
+        self.pieces = self.pieces - earlier | {piece}
         self._rechain()
+
+    def repair(self, piece: Piece, batches: Sequence[Batch]) -> bool:
+        """Replaces the damaged object `piece` with `batches` from a storage node. Raises StoreError.
+
+        Returns False, and changes nothing, if the batches do not have the object's LSNs and times.
+        """
+        if not batches:
+            return False
+        first, last = batches[0], batches[-1]
+        if (first.first_lsn, last.last_lsn, first.committed_at_ms, last.committed_at_ms) != piece[1:5]:
+            return False
+        writing = object_format.Writing(self.volume, self.keyring)
+        for batch in batches:
+            writing.add(batch)
+        self.keep(writing, piece.level)
+        return True
 
     def _replace_damaged(self, piece: Piece, data: bytes) -> None:
         """Overwrites the stored object `piece` with `data` if the stored object is damaged. Otherwise does nothing."""
@@ -266,7 +286,6 @@ class Archive:
         except object_format.ObjectDamagedError as error:
             self._log.warning("replacing a damaged object", action="volume.backup.replaced", error=str(error))
             self.store.replace(piece.name, data)
-            self._broken = {each for each in self._broken if each.name != piece.name}
 
     def note(self, quiet: Quiet) -> None:
         """Stores a marker (`quiet`) that the volume got no new records up to a certain time. Deletes older markers."""
@@ -286,10 +305,16 @@ class Archive:
         count = 0
         # Objects of earlier timelines stay as they are, because other histories use them too.
         own = list(itertools.takewhile(lambda piece: piece.timeline == self.timeline, reversed(self.chain.pieces)))
-        for merge in chain.merges(Chain(own[::-1], []), self.latest_ms, retention_ms=retention_ms):
+        # An object of the top level is never merged.
+        own = [each._replace(level=chain.TOP.level) if each in self.unmergeable else each for each in reversed(own)]
+        for merge in chain.merges(Chain(own, []), self.latest_ms, retention_ms=retention_ms):
             writing = object_format.Writing(self.volume, self.keyring)
-            for batch in self.objects_of(merge.pieces):
-                writing.add(batch)
+            try:
+                for batch in self.objects_of(merge.pieces):
+                    writing.add(batch)
+            except object_format.ObjectDamagedError as error:
+                self._log.error("an object is damaged", action="volume.backup.damaged", error=str(error))
+                continue
             self.keep(writing, merge.level)
             count += len(merge.pieces)
         self._drop_superseded()
@@ -298,14 +323,18 @@ class Archive:
     def objects_of(self, pieces: Sequence[Piece]) -> Iterator[Batch]:
         """Yields the record batches in the backup objects `pieces`, without duplicates.
 
-        Raises StoreError or ObjectDamagedError.
+        Raises StoreError or ObjectDamagedError. A damaged object is added to `unmergeable`.
         """
         lsn = pieces[0].first_lsn - 1
         for piece in pieces:
-            for batch in self._checked(piece):
-                if batch.last_lsn > lsn:
-                    yield batch
-                    lsn = batch.last_lsn
+            try:
+                for batch in self._checked(piece):
+                    if batch.last_lsn > lsn:
+                        yield batch
+                        lsn = batch.last_lsn
+            except object_format.ObjectDamagedError:
+                self.unmergeable.add(piece)
+                raise
 
     def _checked(self, piece: Piece) -> Iterator[Batch]:
         return self.decode(piece, self.store.read(piece.name))

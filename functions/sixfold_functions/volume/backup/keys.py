@@ -16,6 +16,7 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold import errors
+from sixfold.files.object_store import Item
 from sixfold.process import Process
 from sixfold_functions.volume.backup import archive
 from sixfold_functions.volume.encryption import key_provider, keyring
@@ -93,15 +94,17 @@ async def rotate(process: Process, kept: archive.Archive, settings: KeySettings,
 async def follow(process: Process, kept: archive.Archive, settings: KeySettings, *, every_s: float = FOLLOW_S) -> None:
     """Loads data keys that other processes add to the backup, until cancelled."""
     log = structlog.get_logger().bind(volume=kept.volume, store=kept.url)
-    known = await asyncio.to_thread(kept.store.names, archive.KEYS)
+    known: list[Item] = []  # not a listing: it could have a key that was added after the caller loaded the keys
     while True:
         await process.clock.sleep(every_s)
         try:
             names = await asyncio.to_thread(kept.store.names, archive.KEYS)
             if names != known:
+                before = kept.keyring.current
                 await unlock(process, kept, settings)
                 known = names
-                log.info("loaded a new data key", action="volume.key.taken", current=kept.keyring)
+                if kept.keyring.current != before:
+                    log.info("loaded a new data key", action="volume.key.taken", current=kept.keyring)
         except errors.SixfoldError as error:
             log.warning("cannot load a new data key; retrying", action="volume.key.waiting", error=str(error))
 

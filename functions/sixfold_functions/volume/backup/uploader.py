@@ -10,6 +10,7 @@ its own list of the objects, as a second process would.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import threading
 from collections.abc import Callable, Collection, Iterator
 
@@ -34,8 +35,6 @@ from sixfold_functions.volume.writer.retention import trim
 
 TELL_S = 30.0
 """Interval at which the backup's progress is reported on the bus. New progress is reported at once."""
-ABANDONED_LSN = 1 << 62
-"""The LSN to report for a backup location that is no longer used, so that the nodes keep no records for it."""
 ONCE_S = 5.0
 """How long a single backup waits for the nodes to learn what is durable. With a running writer this takes a tenth of a
 second."""
@@ -213,6 +212,7 @@ class BackupService:
         """Whether this service runs continuously and reports its progress. Nodes keep records for each backup that has
         reported its progress."""
         self._moved: Callable[[], bool] = lambda: False
+        self._former: Collection[str] = ()
         self._log = structlog.get_logger().bind(volume=kept.volume, store=kept.url)
 
     async def run(
@@ -220,12 +220,14 @@ class BackupService:
         stopping: asyncio.Event,
         ready: Callable[[], None] | None = None,
         moved: Callable[[], bool] = lambda: False,
+        former: Collection[str] = (),
     ) -> None:
         """Backs up the volume continuously. Raises OtherVolumeError.
 
-        Ends when `stopping` is set, or when `moved` reports that the backup's location has changed.
+        Ends when `stopping` is set, or when `moved` reports that the backup's location has changed. `former` has the
+        URLs of earlier locations. The nodes keep records for them until this backup has reported its progress.
         """
-        self._is_continuous, self._moved = True, moved
+        self._is_continuous, self._moved, self._former = True, moved, former
         async with self._reader, self._members:
             if ready is not None:
                 ready()
@@ -240,7 +242,13 @@ class BackupService:
         try:
             if await self.step():
                 self._keeper.begin(clocks.now_ms(self._clock))
-        except (object_store.StoreError, archive.BackupError, object_format.ObjectDamagedError, BusError) as error:
+        except (
+            object_store.StoreError,
+            archive.BackupError,
+            object_format.ObjectDamagedError,
+            KeyMissingError,
+            BusError,
+        ) as error:
             if isinstance(error, OtherVolumeError):
                 raise
             self._tail = None  # the next listing shows what was stored in spite of the error
@@ -288,7 +296,7 @@ class BackupService:
 
         Returns True if it also merged objects, which it does from time to time.
 
-        Raises StoreError, BackupError, ObjectDamagedError or BusError.
+        Raises StoreError, BackupError, ObjectDamagedError, KeyMissingError or BusError.
         """
         membership, asked_ms = self._members.membership, clocks.now_ms(self._clock)
         words = await self._of_this_timeline(await self._source.words())
@@ -330,10 +338,32 @@ class BackupService:
         if now - self._compacted_at < self._settings.compact_every_s:
             return False
         self._compacted_at = now
-        await asyncio.to_thread(self._archive.refresh)
-        if self._archive.timeline != self._timeline:
+        return await self._compact(words)
+
+    async def _compact(self, words: list[VolumeNodeAcknowledged]) -> bool:
+        """Lists the backup's objects again and merges them. Returns False if they cannot be merged now.
+
+        Damaged objects are replaced if one of the nodes that sent `words` still has their records.
+        """
+        assert self._tail is not None
+        kept = self._archive
+        await asyncio.to_thread(kept.refresh)
+        if kept.timeline != self._timeline:
             return False  # the next step checks whether this volume is fenced off
-        await asyncio.to_thread(self._archive.compact, retention_ms=self._settings.retention_ms)
+        if (last_lsn := max(kept.chain.last_lsn, kept.start_lsn)) < self._tail.last_lsn:
+            self._log.error(
+                "an object is missing; backing up its records again", action="volume.backup.damaged", after_lsn=last_lsn
+            )
+            self._tail = None
+            return False
+        await asyncio.to_thread(kept.compact, retention_ms=self._settings.retention_ms)
+        for piece in list(kept.unmergeable):
+            for word in words:
+                with contextlib.suppress(*node_client.Unreadable):
+                    found = self._source.batches(word.copy, piece.first_lsn, min(piece.last_lsn, word.commit_lsn))
+                    batches = [chain.of_redo(batch) async for reply in found for batch in reply]
+                    if await asyncio.to_thread(kept.repair, piece, batches):
+                        break
         return True
 
     async def _of_this_timeline(self, words: list[VolumeNodeAcknowledged]) -> list[VolumeNodeAcknowledged]:
@@ -382,7 +412,9 @@ class BackupService:
         if last_lsn == self._told[0] and now - self._told[1] < TELL_S:
             return
         await report(self._bus, self._archive.volume, self._archive.url, last_lsn, clock=self._clock)
-        self._told = last_lsn, now
+        for url in self._former:
+            await report(self._bus, self._archive.volume, url, topics.ABANDONED_LSN, clock=self._clock)
+        self._told, self._former = (last_lsn, now), ()
 
     async def _compare(self, word: VolumeNodeAcknowledged, lsn: int) -> bool:
         """Returns whether the backup and a storage node have the same record at `lsn`.

@@ -89,24 +89,23 @@ def verify(kept: archive.Archive, *, decrypt: bool = True) -> Verified:
     findings: list[Finding] = []
     sound: set[Piece] = set()
     sums = _Sums(kept.pieces)
-    abandoned = kept.stored - {piece.stored for piece in kept.pieces}
-    for piece in sorted(kept.pieces | abandoned):
+    heads: dict[Piece, object_format.Head] = {}
+    for piece, data in _objects(kept):
+        where = f"{kept.url}: object {kept.volume}/{piece.name}"
         try:
-            if any(piece not in abandoned and sums.differs(batch) for batch in _batches(kept, piece, decrypt)):
+            heads[piece] = object_format.head_of(data, where, piece=piece, volume=kept.volume)
+            if not decrypt and heads[piece].envelope is not None:
+                object_format.check(data, where, piece=piece, volume=kept.volume)
+            elif any(piece in kept.pieces and sums.differs(batch) for batch in kept.decode(piece, data)):
                 findings.append(Finding(piece.name, "has other records than another object with the same LSNs"))
-            else:
-                sound.add(piece)
+                continue
+            sound.add(piece)
         except object_format.ObjectDamagedError as error:
             findings.append(Finding(piece.name, str(error)))
-        except object_store.ObjectMissingError:
-            pass  # merged in the meantime
-    found_keys: Counter[str] = Counter()
-    for piece in kept.pieces:
-        with contextlib.suppress(object_format.ObjectDamagedError, object_store.ObjectMissingError):
-            envelope = kept.head(piece).envelope
-            found_keys[envelope.data_key_id if envelope is not None else ""] += 1
-    whole = chain.chain(sound - abandoned, kept.start_lsn)
-    findings.extend(_broken_chain(kept, whole))
+    envelopes = (head.envelope for piece, head in heads.items() if piece in kept.pieces)
+    found_keys = Counter(each.data_key_id if each is not None else "" for each in envelopes)
+    whole = chain.chain(sound & kept.pieces, kept.start_lsn)
+    findings.extend(_broken_chain(kept, whole, heads))
     found = snapshots.catalog(kept)
     findings.extend(_broken_snapshots(kept, found, whole, decrypt))
     findings.extend(_strangers(kept))
@@ -125,11 +124,22 @@ def verify(kept: archive.Archive, *, decrypt: bool = True) -> Verified:
     )
 
 
-def _batches(kept: archive.Archive, piece: Piece, decrypt: bool) -> Iterable[Batch]:
-    data, where = kept.store.read(piece.name), f"{kept.url}: object {kept.volume}/{piece.name}"
-    if not decrypt and object_format.check(data, where, piece=piece, volume=kept.volume).envelope is not None:
-        return ()
-    return kept.decode(piece, data)
+def _objects(kept: archive.Archive) -> Iterator[tuple[Piece, bytes]]:
+    """Yields each object of the backup `kept` once with its content, also those of abandoned timelines.
+
+    If an object was merged since the last listing, lists the backup again and goes on with the new objects.
+    """
+    done: set[Piece] = set()
+    for attempt in range(archive.TRIES):
+        if attempt:
+            kept.refresh()
+        listed = kept.pieces | (kept.stored - {piece.stored for piece in kept.pieces})
+        for piece in sorted(listed - done):
+            with contextlib.suppress(object_store.ObjectMissingError):
+                yield piece, kept.store.read(piece.name)
+                done.add(piece)
+        if listed <= done:
+            return
 
 
 def _broken_snapshots(
@@ -155,7 +165,9 @@ def _broken_snapshots(
         yield Finding("", f"the log up to LSN {kept.start_lsn} is deleted, but no snapshot stands for it")
 
 
-def _broken_chain(kept: archive.Archive, whole: chain.Chain) -> Iterator[Finding]:
+def _broken_chain(
+    kept: archive.Archive, whole: chain.Chain, heads: dict[Piece, object_format.Head]
+) -> Iterator[Finding]:
     """Finds missing records between the objects of a backup, and objects that do not fit the previous object."""
     first_missing = max(whole.last_lsn, kept.start_lsn) + 1
     if whole.beyond:
@@ -175,8 +187,8 @@ def _broken_chain(kept: archive.Archive, whole: chain.Chain) -> Iterator[Finding
             )
     before: Piece | None = None
     for piece in whole.pieces:
-        head = kept.head(piece)
-        last = kept.end_of(before).origin_epoch if before else 0
+        head = heads[piece]
+        last = kept.end_of(before, heads[before]).origin_epoch if before else 0
         follows = (before.last_lsn if before is not None else 0) + 1 == piece.first_lsn
         if follows and head.first_backlink_epoch != last:
             found = epoch.text(head.first_backlink_epoch)

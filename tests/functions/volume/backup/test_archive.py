@@ -169,6 +169,27 @@ def test_a_damaged_object_is_no_reason_to_delete_what_it_replaced() -> None:
     assert len(made.pieces) == 4
 
 
+def test_a_merged_object_that_was_cut_off_is_written_again_and_stays() -> None:
+    made = archive_of(
+        *(batches(1, first_lsn=lsn, every_ms=every_ms) for lsn, every_ms in ((1, 1), (3, 1), (5, 200_000)))
+    )
+    merged = made.chain.pieces[0]._replace(level=1, last_lsn=4, last_ms=BEGAN_MS + 1)
+    made.store.create(merged.name, b"cut off")
+    for _ in range(2):
+        made.refresh()
+        made.compact(retention_ms=DAY_MS)
+    assert len(records(opened(made.whole_store))) == 6
+
+
+def test_the_objects_around_a_damaged_one_are_merged() -> None:
+    made = archive_of(
+        *(batches(1, first_lsn=lsn) for lsn in (1, 3, 5, 7, 9)), batches(1, first_lsn=11, every_ms=80_000)
+    )
+    made.store.replace(made.chain.pieces[2].name, b"damaged")
+    assert [made.compact(retention_ms=DAY_MS) for _ in range(2)] == [0, 4]
+    assert [piece.last_lsn for piece in made.chain.pieces] == [4, 6, 10, 12]
+
+
 def test_a_reader_misses_no_record_of_objects_that_are_merged_while_it_reads() -> None:
     kept = MemoryStore()
     made = archive_of(*(batches(10, first_lsn=20 * n + 1, every_ms=20_000) for n in range(4)), kept=kept)
@@ -312,11 +333,11 @@ async def test_a_new_data_key_of_the_key_service_is_taken_by_whoever_runs(kms: S
     await keys.unlock(process, running, chosen, making=True)
     running.add(batches(30))
     first = running.keyring.current
+    by_hand.refresh()
+    await keys.unlock(process, by_hand, KeySettings(gateway_url=kms.url))
+    made = await keys.rotate(process, by_hand, KeySettings(gateway_url=kms.url), reencrypt=True)
     following = asyncio.create_task(keys.follow(process, running, chosen, every_s=0.05))
     try:
-        by_hand.refresh()
-        await keys.unlock(process, by_hand, KeySettings(gateway_url=kms.url))
-        made = await keys.rotate(process, by_hand, KeySettings(gateway_url=kms.url), reencrypt=True)
 
         def taken() -> bool:
             current = running.keyring.current

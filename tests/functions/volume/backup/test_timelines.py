@@ -8,6 +8,7 @@ import random
 import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from tests.functions.kms.local_system import System
@@ -20,7 +21,7 @@ from tests.support.object_store import MemoryStore
 from tests.support.waiting import eventually
 
 from sixfold_functions.volume import client, services, settings
-from sixfold_functions.volume.backup import keys, restore, snapshots, verify
+from sixfold_functions.volume.backup import keys, restore, snapshots, uploader, verify
 from sixfold_functions.volume.backup.chain import Batch
 from sixfold_functions.volume.backup.restore import RestoreError
 from sixfold_functions.volume.encryption.settings import KeySettings
@@ -153,7 +154,8 @@ async def test_a_running_backup_moves_to_the_place_that_is_set(
 ) -> None:
     init = settings.BackupSettings.__init__
     monkeypatch.setattr(init, "__kwdefaults__", {**(init.__kwdefaults__ or {}), "every_s": 0.05, "empty_every_s": 0.05})
-    url = str(tmp_path / "store")
+    url, report = str(tmp_path / "store"), mock.AsyncMock(wraps=uploader.report)
+    monkeypatch.setattr(uploader, "report", report)
     async with backup_service(volume):
         await eventually(lambda: bool(client.volume_backups(str(tmp_path / "backups"))), "the backup has begun")
         client.back_up_volumes(tmp_path, url)
@@ -161,3 +163,5 @@ async def test_a_running_backup_moves_to_the_place_that_is_set(
         await eventually(lambda: any(each.latest_ms > at_ms for each in client.volume_backups(url)), "it has moved")
         await volume.append_each([b"1"])
         await eventually(lambda: client.volume_backups(url)[0].last_lsn == 1, "the record is in the backup")
+    told = [(Path(call.args[2]).name, call.args[3]) for call in report.call_args_list]
+    assert told.index(("store", 0)) < told.index(("backups", 1 << 62)), "some place always holds the records"

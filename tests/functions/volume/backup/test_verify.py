@@ -200,6 +200,23 @@ def test_a_lost_end_is_noticed_by_the_word_that_speaks_of_it() -> None:
     assert found.problem == "states that records up to LSN 40 were backed up, but the newest ones are missing"
 
 
+@pytest.mark.parametrize("number", [1, 3], ids=["before it is read", "after it is read"])
+def test_an_object_that_is_merged_during_the_check_is_no_finding(number: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    kept, names = backed_up()
+    service = archive_of(batches(1, first_lsn=41, every_ms=20_000), kept=kept)
+
+    def read(name: str, start: int = 0, size: int | None = None) -> bytes:
+        data = MemoryStore.read(kept, name, start, size)
+        if name == names[number]:
+            monkeypatch.undo()
+            assert service.compact(retention_ms=DAY_MS) == 4
+        return data
+
+    monkeypatch.setattr(kept, "read", read)
+    found = verified(kept)
+    assert (found.findings, found.last_lsn) == ([], 42)
+
+
 def test_a_stranger_among_the_objects_is_noticed() -> None:
     kept, _ = backed_up()
     assert (verified(kept).findings, verified(kept).last_lsn, verified(kept).objects) == ([], 40, 4)
