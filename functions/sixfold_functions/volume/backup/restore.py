@@ -370,23 +370,25 @@ async def _give_snapshot(
     """Puts the snapshot from which a restored volume starts into that volume's own backup.
 
     The argument `kept` is the backup of the source volume. If the restored volume is a clone, it gets only a reference
-    to the snapshot, and is registered in the source's backup.
+    to the snapshot, and is registered in the source's backup. Raises RestoreError if a volume has had the new name.
     """
     base = await asyncio.to_thread(base_of, kept, origin.last_lsn)
     if (base.first_lsn if base else 1) != origin.first_lsn:
         raise RestoreError(f"the snapshots of volume {kept.volume} changed during the restore; try again")
     own = archive.Archive(kept.whole_store, origin.volume)
-    if base is not None:
-        await asyncio.to_thread(own.refresh)
-        await bus.create_topics(topics.specs(origin.volume))
-        found = await asyncio.to_thread(snapshots.listed, own)
-        is_there = [(each.lsn, each.committed_ms) for each in found] == [(base.lsn, base.committed_ms)]
-        begun = await origin_of(bus, origin.volume, placement.COPIES[0], registry)
-        if is_there and begun == origin:
-            return  # the same restore was interrupted
-        redo = TopicPartition(placement.topics(origin.volume).redo, 0)
-        if own.stored or own.timelines or (found and not is_there) or (await bus.offsets(redo)).end:
-            raise RestoreError(f"volume {origin.volume} already has records; choose a name that no volume has had")
+    await asyncio.to_thread(own.refresh)
+    await bus.create_topics(topics.specs(origin.volume))
+    found = [(each.lsn, each.committed_ms) for each in await asyncio.to_thread(snapshots.listed, own)]
+    is_there = found == ([(base.lsn, base.committed_ms)] if base else [])
+    begun = await origin_of(bus, origin.volume, placement.COPIES[0], registry)
+    if is_there and begun is not None and (begun == origin if base else begun.epoch == origin.epoch):
+        return  # the same restore was interrupted
+    redo = TopicPartition(placement.topics(origin.volume).redo, 0)
+    if own.stored or own.timelines or (found and not is_there) or (await bus.offsets(redo)).end:
+        raise RestoreError(
+            f"volume {origin.volume} already has records, on its copies or in a backup; choose a name that no volume "
+            "has had"
+        )
     if origin.shared:
         await asyncio.to_thread(_register, kept, origin, base)
         if base is not None:
@@ -437,8 +439,8 @@ async def new_volume(
     snapshot and the records from the backup. Otherwise they are copied; for an encrypted backup, the callback `unlock`
     must load the keys.
 
-    After an interruption, call this function again with the same `at_ms`. Raises RestoreError, StoreError,
-    ObjectDamagedError and LogError.
+    After an interruption, call this function again with the same `at_ms`. If some folders already exist, start the
+    volume instead: the other nodes create their logs. Raises RestoreError, StoreError, ObjectDamagedError and LogError.
     """
     topics.specs(volume)  # checks the name
     folders = (

@@ -154,6 +154,15 @@ async def test_a_new_volume_begins_at_the_newest_snapshot_that_fits(tmp_path: Pa
     assert (records(own), verify.verify(own).findings) == ([*expected, b"new"], [])
 
 
+async def test_a_new_volume_does_not_start_without_records_that_its_source_has_deleted(tmp_path: Path) -> None:
+    kept = past(object_store.open_store(str(tmp_path / "backups")), 24, 44)
+    async with in_process_cluster.opened(tmp_path, name="again") as again:
+        await restore.new_volume(again.bus, kept, None, lsn=40, volume="again", registry=again.registry, clock=CLOCK)
+        kept.begin_after(42, DAY_MS)
+        with pytest.raises(archive.BackupError, match="has records from LSN 43 on, but LSN 23 is needed"):
+            await again.start("a1")
+
+
 def _damage(kept: archive.Archive, prefix: str) -> None:
     name = kept.store.names(prefix)[0].name
     kept.store.replace(name, kept.store.read(name)[:-1] + b"?")
