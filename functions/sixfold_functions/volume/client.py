@@ -166,7 +166,7 @@ class VolumeClient:
 
     @property
     def membership(self) -> Membership:
-        """The volume's storage nodes, as its writer announced them last."""
+        """The volume's storage nodes, from the newest membership that was announced."""
         return self._roster.membership
 
     @property
@@ -182,7 +182,11 @@ class VolumeClient:
     async def __aenter__(self) -> Self:
         await self._bus.create_topics(topics.specs(self.volume))
         await self._reader.__aenter__()
-        await self._begin_listening()
+        try:
+            await self._begin_listening()
+        except BaseException:
+            await self._reader.__aexit__(None, None, None)
+            raise
         return self
 
     async def _begin_listening(self) -> None:
@@ -194,8 +198,12 @@ class VolumeClient:
         self._roster, told = await discovery.load(self._bus, self._registry, self.volume)
         self._reader.use(self.membership)
         consumer = await self._bus.assign([self._durable, members], start=LATEST).__aenter__()
-        await consumer.seek(self._durable, end)
-        await consumer.seek(members, told)
+        try:
+            await consumer.seek(self._durable, end)
+            await consumer.seek(members, told)
+        except BaseException:
+            await consumer.__aexit__(None, None, None)
+            raise
         self._listener = asyncio.create_task(self._listen(consumer), name="volume-durable")
 
     async def __aexit__(

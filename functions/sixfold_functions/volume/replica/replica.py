@@ -271,7 +271,7 @@ class VolumeReplica:
         self.failure: Exception | None = None
         """The error that stopped the replica."""
         self.answering = 0
-        """Number of storage nodes that replied when the replica started. If it is 0, only new records can be read."""
+        """Number of storage nodes that replied when the replica started."""
         self._bus = bus
         self._apply = apply
         self._start_lsn = start_lsn
@@ -402,6 +402,8 @@ class VolumeReplica:
         await durable.__aenter__()
         await durable.seek(self._durable, (await self._bus.offsets(self._durable)).end)
         self._start_task(self._listen_durable(durable), "durable")
+        for record in await topics.last_records(self._bus, self._topics.durable, 1):
+            await self._hear(record)
         answers = await self.reader.ask_all(timeout_s=START_TIMEOUT_S)
         statuses = [answer.status for answer in answers.values()]
         self.answering = len(statuses)
@@ -413,8 +415,6 @@ class VolumeReplica:
             self.core.on_answer(status)
         self._nearest.prefer(answers)
         await self._follow()
-        for record in await topics.last_records(self._bus, self._topics.durable, 1):
-            await self._hear(record)
         self._start_task(self._filler.run(), "filler")
         self._start_task(self._watch(), "watch")
         self._start_task(report(self, self._bus), "report")
@@ -473,7 +473,8 @@ class VolumeReplica:
     async def _follow(self) -> None:
         """Switches to the bus partition of the preferred storage node, and reads new batches from there."""
         if self._redo is not None:
-            self._redo.cancel()
+            async with self._applying:  # a task that is cancelled while it applies would lose the records that it took
+                self._redo.cancel()
             await asyncio.gather(self._redo, return_exceptions=True)
             self._tasks.remove(self._redo)
         self.core.heard_lsn = self.core.durable_lsn  # records before the partition's end are not expected here
@@ -509,6 +510,7 @@ class VolumeReplica:
         The tasks that receive records wait for this method, so records do not pile up in memory.
         """
         async with self._applying:
+            self._check_failure()
             if self.core.diverged:
                 raise ReplicaDivergedError(
                     f"volume {self.volume}: {self.name} cannot continue: {self.core.diverged}. More copies "
@@ -516,9 +518,13 @@ class VolumeReplica:
                     "replica from an empty state"
                 )
             for point in self.core.take_points():
-                done = self._apply(point)
-                if inspect.isawaitable(done):
-                    await done
+                try:
+                    done = self._apply(point)
+                    if inspect.isawaitable(done):
+                        await done
+                except Exception as error:
+                    self._fail(error)  # at once, so that no other task goes on with later records
+                    raise
                 self._applied_lsn = point.last_lsn
                 self.core.lag.applied(point.last_lsn, self.clock.now() * 1000)
                 self._tell()
