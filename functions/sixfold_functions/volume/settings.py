@@ -67,6 +67,7 @@ def set_backup_url(data_dir: Path, url: str) -> None:
 
 
 TICK_S = 0.05
+"""Interval of a writer's periodic work."""
 IDLE_TICK_S = 1.0
 """The same while a writer has nothing to send and waits for no node."""
 ANSWER_BYTES_MAX = 700_000

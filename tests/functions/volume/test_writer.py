@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -15,7 +16,7 @@ from tests.support.waiting import eventually
 
 from sixfold import capability
 from sixfold import clock as clocks
-from sixfold.bus.base import RecordTooLargeError, TopicSpec
+from sixfold.bus.base import NewRecord, RecordTooLargeError, TopicSpec
 from sixfold.publisher import Publisher
 from sixfold_events import avro
 from sixfold_events.types.volume import VolumeAppendRequested, VolumeReadReplied, VolumeRedoBatch
@@ -28,11 +29,12 @@ from sixfold_functions.volume.client import (
     VolumeLimitError,
     VolumeWriter,
 )
+from sixfold_functions.volume.node_client import NodeUnavailableError
 from sixfold_functions.volume.protocol import placement, sequencer
 from sixfold_functions.volume.protocol.tracker import QuorumTracker
 from sixfold_functions.volume.settings import WriterSettings
+from sixfold_functions.volume.writer import announcer, repair, retention
 from sixfold_functions.volume.writer import redo_sender as senders
-from sixfold_functions.volume.writer import repair
 from sixfold_functions.volume.writer.append_queue import Deadlines
 from sixfold_functions.volume.writer.append_requests import AppendRequests
 
@@ -151,6 +153,48 @@ async def test_a_successor_without_any_announcement_announces_the_newest_results
     assert await eventually(announced, "the results are announced") == [1, 2, 3, 4, 5]
     async with volume.client() as client:
         assert await client.append([b"next"], timeout_s=30.0) == AppendResult(6, 6)
+
+
+async def test_a_foreign_record_among_the_announcements_does_not_stop_a_new_writer(volume: InsideVolume) -> None:
+    await volume.bus.publish([NewRecord(topic=placement.topics("default").durable, value=b"no event", partition=0)])
+    async with volume.writer(settings=PATIENT) as writer:
+        await eventually(lambda: writer.succeeded.is_set() or writer.failure, "the takeover ends")
+        assert writer.failure is None
+
+
+def unstarted() -> VolumeWriter:
+    """A writer whose bus is a mock."""
+    return VolumeWriter(mock.Mock(), registry=capability.installed().registry, name="test")
+
+
+async def test_an_append_that_becomes_durable_at_its_deadline_is_not_called_unwritten() -> None:
+    writer = unstarted()
+    appending = asyncio.create_task(writer.append([b"x"], timeout_s=math.inf))
+    await asyncio.sleep(0)
+    writer.sequencer.next_batch()
+    [append] = writer.sequencer.on_durable(1)
+    assert append.waiter is not None
+    append.waiter.set_exception(TimeoutError())
+    with pytest.raises(QuorumLostError, match="LSNs 1 to 1 may still become durable"):
+        await appending
+
+
+async def test_a_writer_that_closes_while_it_announces_publishes_each_result_once() -> None:
+    async def publish(records: list[NewRecord]) -> None:
+        await asyncio.sleep(0)
+
+    writer = unstarted()
+    writer.announcer.add([announcer.Result("request", 1, 1)])
+    with mock.patch.object(writer.bus, "publish", side_effect=publish) as published:
+        await asyncio.gather(writer.announcer.flush(), writer.announcer.flush())
+    assert published.call_count == 1
+
+
+async def test_a_copy_that_loses_its_log_during_the_search_for_old_records_counts_as_unavailable() -> None:
+    empty = VolumeReadReplied(volume="default", copy="a1", request_id="r", status=ack("a1", 0))
+    before = mock.Mock(compacted_lsn=0, status=mock.Mock(commit_lsn=9))
+    with pytest.raises(NodeUnavailableError, match="no longer has LSN 5"):
+        await retention.first_since(mock.Mock(ask=mock.AsyncMock(return_value=empty)), mock.Mock(), before, 0)
 
 
 async def test_copies_hear_again_of_a_partition_that_was_made_anew(volume: InsideVolume) -> None:

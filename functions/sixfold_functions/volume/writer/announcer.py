@@ -66,6 +66,7 @@ class Announcer:
         self._results: list[Result] = []
         self._announced = (0, 0, 0, 0)
         self._due = asyncio.Event()
+        self._flushing = asyncio.Lock()
         self._soon: asyncio.TimerHandle | None = None
         self._idle = False
         """Whether nothing changed in the last interval."""
@@ -112,6 +113,10 @@ class Announcer:
 
     async def flush(self) -> None:
         """Publishes the new results of append requests, and the durable LSN. Returns once the bus has stored them."""
+        async with self._flushing:  # a writer that closes calls this method while `run` may be in it
+            await self._flush()
+
+    async def _flush(self) -> None:
         if not self._results and self._state() == self._announced:
             return
         while True:

@@ -224,10 +224,10 @@ class AppendQueue(abc.ABC):
             self._deadlines.add(waiter, left_s)
             return await waiter
         except TimeoutError:
-            withdrawn = append not in self.sequencer.unfinished() or self.sequencer.withdraw(append)
+            self.sequencer.withdraw(append)
             outcome = (
                 "None of its records was written."
-                if withdrawn
+                if not append.taken
                 else f"It was not acknowledged, but LSNs {append.first_lsn} to {append.last_lsn} may still become "
                 "durable."
             )

@@ -70,6 +70,10 @@ async def _first(
         except CompactedError as gone:
             low = max(low, gone.compacted_lsn + 1)  # deleted during the search
             continue
+        if not answer.batches:
+            raise NodeUnavailableError(
+                f"copy {source.copy} of volume {source.volume} no longer has LSN {middle}; try again later"
+            )
         batch = registry.decode_as(VolumeRedoBatch, answer.batches[0])
         assert isinstance(batch, VolumeRedoBatch)
         if stays(batch, answer.behind_bytes):

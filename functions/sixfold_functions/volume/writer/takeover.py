@@ -28,7 +28,7 @@ async def announce_recovered_results(writer: WriterState) -> int:
     source, last_lsn = writer.recovery.beginning.source, writer.recovery.beginning.durable_lsn
     announced_lsn, announced_offset = max(0, last_lsn - RESCAN_LSNS), 0
     for record in await topics.last_records(writer.bus, writer.topics.durable, 1):
-        event = writer.registry.decode(record.value, record.headers)
+        event = topics.decoded(writer.registry, record)
         if isinstance(event, VolumeDurableAdvanced):
             announced_lsn, announced_offset = event.durable_lsn, event.append_offset
     results: list[announcer.Result] = []
