@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from decimal import Decimal, InvalidOperation
 from typing import NamedTuple
 
-from sixfold_functions.policy import condition_keys
+from sixfold_functions.policy import condition_keys, wildcards
 from sixfold_functions.policy.wildcards import like
 
 Context = Mapping[str, Sequence[str]]
@@ -87,8 +87,8 @@ def _in_network(value: str, wanted: str) -> bool:
     return network is not None and address.version == network.version and address in network
 
 
-def _arn(text: str) -> list[str] | None:
-    parts = text.split(":", 5)
+def _arn(text: str) -> Sequence[str] | None:
+    parts = wildcards.split(text, ":", ARN_PARTS - 1)
     return parts if len(parts) == ARN_PARTS and parts[0] == "arn" else None
 
 

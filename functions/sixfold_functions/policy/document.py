@@ -1,8 +1,8 @@
 """Parses and evaluates policy documents. An explicit deny takes precedence over every allow.
 
 A document is validated when it is stored. Unknown elements, unknown operators and duplicate JSON keys are rejected, and
-so are actions, resources and condition keys that no request can have. A stored policy therefore always means what its
-author sees.
+so are actions, resources and condition keys that no request can have, except AWS's global condition keys
+(`condition_keys.py`).
 
 There are three kinds of documents:
 

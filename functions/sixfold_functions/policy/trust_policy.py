@@ -1,8 +1,8 @@
 """Parses trust policies, which define who can assume a role.
 
 A statement trusts either web identities (`Federated`) or principals of the account (`AWS`) and services (`Service`),
-not both. Policies that would trust everyone are rejected, although AWS accepts them: a statement for web identities
-must restrict the subjects of each issuer.
+not both. Unlike in AWS, `Principal: "*"` needs a condition, and a statement for web identities must restrict the
+subjects of each issuer.
 
 Source: AWS IAM User Guide, "IAM JSON policy elements: Principal", "Pass session tags in AWS STS".
 """

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 READ_MAX = 4096
@@ -31,6 +31,8 @@ class Filled(str):
 
     parts: tuple[Part, ...]
     """The parts between wildcards; empty if the pattern matches nothing."""
+    pieces: Sequence[tuple[str, bool]] = ()
+    """The (text, is_literal) pairs from which the pattern was built."""
 
 
 NOTHING = Filled("(no such value)")
@@ -52,7 +54,20 @@ def filled(pieces: Iterable[tuple[str, bool]]) -> Filled:
             text += char
     found = Filled("".join(piece for piece, _ in known))
     found.parts = (*parts, Part(text, frozenset(any_at)))
+    found.pieces = known
     return found
+
+
+def split(pattern: str, separator: str, splits_max: int) -> Sequence[str]:
+    """Splits a pattern like `str.split`. A literal `*` or `?` stays literal."""
+    if not isinstance(pattern, Filled):
+        return pattern.split(separator, splits_max)
+    fields: list[list[tuple[str, bool]]] = [[]]
+    for piece, plain in pattern.pieces:
+        first, *rest = piece.split(separator, splits_max + 1 - len(fields))
+        fields[-1].append((first, plain))
+        fields += [[(each, plain)] for each in rest]
+    return [filled(each) for each in fields]
 
 
 @functools.lru_cache(maxsize=READ_MAX)

@@ -217,6 +217,13 @@ def test_a_verdict_that_rests_on_a_variable_holds_for_one_caller() -> None:
     assert (verdict.allowed, verdict.conditional) == (True, True)
 
 
+@pytest.mark.parametrize(("team", "name", "allowed"), [("*", "*-1", True), ("*", "a-1", False), ("a:?", "a:b-", False)])
+def test_a_variable_is_no_wildcard_in_an_arn_condition(team: str, name: str, allowed: bool) -> None:
+    read = permission(allow(Condition={"ArnLike": {"aws:SourceArn": f"arn:aws:iam::*:role/${{{TEAM}}}-*"}}))
+    context = {TEAM: (team,), "aws:SourceArn": (f"{ROLE}/{name}",)}
+    assert policy.evaluate([read], policy.Request("kms:Decrypt", "*", context)).allowed is allowed
+
+
 def test_variables_need_the_version_that_knows_them_and_trust_nobody() -> None:
     """The older version, which a document without one is of, takes them for text; a trust policy names whom it trusts."""
     statement = allow(Resource="arn:aws:kms:*:*:key/${aws:username}")
