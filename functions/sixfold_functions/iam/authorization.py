@@ -202,7 +202,8 @@ def principal_context(directory: Directory, session: sessions.Session, now_s: fl
     seen = {f"{condition_keys.TAG}{name}": values for name, values in tags_of(directory, session).items()}
     seen |= of_call(now_s, session.source_ip, session.region, by_tls=session.by_tls)
     seen["aws:PrincipalArn"] = (principal_arn(session),)
-    seen["aws:PrincipalAccount"] = (ACCOUNT,)
+    seen["aws:PrincipalAccount"] = seen["aws:ResourceAccount"] = (ACCOUNT,)
+    seen["aws:PrincipalIsAWSService"] = seen["aws:ViaAWSService"] = ("false",)
     seen["aws:PrincipalType"] = (_TYPES.get(session.kind, session.kind),)
     seen["aws:userid"] = (user_id(session),)
     if session.kind == sessions.USER:

@@ -3,7 +3,8 @@
 Names are case-insensitive, as in IAM; values are not. If a policy used a key that no request contains, its condition
 would never match, and a Deny would have no effect. Such a policy is therefore rejected when it is stored. AWS's global
 keys and `kms:ViaService` are the exception: policies may use all of them, so that existing AWS policies are accepted.
-Some of these keys never have a value here, as in an AWS account without organizations, networks and second factors.
+Some of these keys never have a value here: `aws:Referer`, `aws:UserAgent`, and those of organizations, networks and
+second factors.
 
 Sources: AWS IAM User Guide, "AWS global condition context keys", "IAM and AWS STS condition context keys"; AWS KMS
 Developer Guide, "AWS KMS condition keys".
@@ -138,6 +139,11 @@ def folded(context: Mapping[str, Sequence[str]]) -> dict[str, tuple[str, ...]]:
     for name, values in context.items():
         found[fold(name)] = (*found.get(fold(name), ()), *values)
     return found
+
+
+def of_resource_tags(tags: Mapping[str, str]) -> dict[str, tuple[str, ...]]:
+    """Returns the condition keys for the tags of a resource, with their values."""
+    return {f"{RESOURCE_TAG}{name}": (value,) for name, value in tags.items()}
 
 
 def twins(names: Iterable[str]) -> tuple[str, str] | None:

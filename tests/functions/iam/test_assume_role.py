@@ -37,6 +37,14 @@ async def test_an_external_id_is_asked_for_where_the_trust_policy_says_so(system
         assert record["userIdentity"]["principalId"] == f"{principals.ACCOUNT}:user/alice"
 
 
+async def test_a_deny_of_the_account_wins_over_an_allow_of_the_caller(system: System) -> None:
+    sts = principals.client(system, "sts", await principals.user(system, "alice"))
+    allow = {"Effect": "Allow", "Action": "sts:AssumeRole", "Principal": {"AWS": f"{principals.ACCOUNT}:user/alice"}}
+    deny = {**allow, "Effect": "Deny", "Principal": {"AWS": "000000000000"}}
+    arn = await principals.role(system, "r", principals.document(allow, deny))
+    assert await refused(sts.assume_role, RoleArn=arn, RoleSessionName="session") == DENIED
+
+
 async def test_a_session_along_a_chain_has_only_the_transitive_tags_and_an_hour_at_most(system: System) -> None:
     alice = principals.client(system, "sts", await principals.user(system, "alice"))
     actions = "sts:AssumeRole", "sts:TagSession"
@@ -65,7 +73,8 @@ async def test_a_users_session_token_is_the_user_but_makes_no_users(system: Syst
 async def test_where_a_call_comes_from_and_who_calls_are_conditions(system: System) -> None:
     condition = {
         "IpAddress": {"aws:SourceIp": "127.0.0.0/8"},
-        "StringEquals": {"aws:username": "alice"},
+        "StringEquals": {"aws:username": "alice", "aws:ResourceAccount": "000000000000"},
+        "Bool": {"aws:ViaAWSService": "false", "aws:PrincipalIsAWSService": "false"},
         "StringLike": {"aws:userid": "AIDA*"},
         "ArnLike": {"aws:PrincipalArn": f"{principals.ACCOUNT}:user/*"},
         "DateGreaterThan": {"aws:CurrentTime": "2014-11-13T00:00:00Z"},

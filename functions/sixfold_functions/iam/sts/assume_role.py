@@ -363,11 +363,11 @@ def permitted(role: Role, asker: Asker, action: str, context: Mapping[str, tuple
     trusted_ids, own_id = role.event.trusted_ids, asker.session.principal_id if asker.session else ""
     principals = tuple(each for each in asker.principals if trusted_ids.get(each.name, own_id) == own_id)
     direct = document.evaluate([role.trust], document.Request(action, role.arn, seen, principals))
-    if direct.denied or direct.allowed or asker.session is None:
+    if direct.denied or asker.session is None:
         return direct.allowed
     everyone = (*principals, Principal("AWS", ROOT_ARN))
     account = document.evaluate([role.trust], document.Request(action, role.arn, seen, everyone))
-    return account.allowed and own.allowed
+    return not account.denied and (direct.allowed or (account.allowed and own.allowed))
 
 
 def _context(role: Role, call: Wanted) -> dict[str, tuple[str, ...]]:
@@ -391,7 +391,7 @@ def _context(role: Role, call: Wanted) -> dict[str, tuple[str, ...]]:
 def credential_duration_s(session: sessions.Session, operation: str, wanted_s: int | None) -> int:
     """Returns the duration of a session that GetSessionToken or GetFederationToken opens.
 
-    Raises IamApiError if `wanted_s` is too long, or if the caller itself uses session credentials.
+    Raises IamApiError if `wanted_s` is too long, or if a caller other than the operator uses session credentials.
     """
     if session.kind in (sessions.ROLE, sessions.FEDERATED) or (session.kind == sessions.USER and session.temporary):
         raise IamApiError("AccessDenied", f"Cannot call {operation} with session credentials")
