@@ -222,7 +222,7 @@ class RejectedCallLog:
         except (IamApiError, errors.SixfoldError) as error:
             self._left_out += count  # include them in the next summary
             structlog.get_logger().error(
-                "rejected calls could not be recorded; will retry",
+                "rejected calls could not be recorded; they are added to the next summary",
                 action="identity.uncounted",
                 count=count,
                 reason=str(error),

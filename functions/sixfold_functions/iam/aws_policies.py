@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import json
 import lzma
+from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
@@ -32,16 +33,18 @@ def find(arn: str) -> AwsPolicy | None:
     The file is read for each new ARN, because all policies together take 10 MB of memory.
     """
     found = _read().get(arn.removeprefix(PREFIX)) if arn.startswith(PREFIX) else None
-    if found is None:
-        return None
-    path, _, name = arn.removeprefix(PREFIX).rpartition("/")
-    return AwsPolicy(name, f"{path}/", *found)
+    return None if found is None else _policy(arn.removeprefix(PREFIX), *found)
 
 
 @functools.cache
-def arns() -> tuple[str, ...]:
-    """Returns the ARNs of all AWS managed policies."""
-    return tuple(f"{PREFIX}{name}" for name in _read())
+def listed() -> Mapping[str, AwsPolicy]:
+    """Returns all AWS managed policies by ARN, without their documents."""
+    return {f"{PREFIX}{name}": _policy(name, version, "") for name, (version, _) in _read().items()}
+
+
+def _policy(path_and_name: str, version: str, document: str) -> AwsPolicy:
+    path, _, name = path_and_name.rpartition("/")
+    return AwsPolicy(name, f"{path}/", version, document)
 
 
 def _read() -> dict[str, tuple[str, str]]:

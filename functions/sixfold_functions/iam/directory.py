@@ -158,9 +158,12 @@ def _of_aws(arn: str) -> Managed | None:
     The policy may use condition keys of AWS services that Sixfold does not have. These keys are never set in a request.
     """
     found = aws_policies.find(arn)
-    if found is None:
-        return None
-    event = PolicyChanged(
+    return None if found is None else Managed(aws_policy_event(found), document.read(found.document))
+
+
+def aws_policy_event(found: aws_policies.AwsPolicy) -> PolicyChanged:
+    """Returns a policy of AWS in the form in which the account's own managed policies are stored."""
+    return PolicyChanged(
         entry="",
         name=found.name,
         policy_id=AWS_POLICY_ID,
@@ -171,7 +174,6 @@ def _of_aws(arn: str) -> Managed | None:
         default_version=found.version,
         path=found.path,
     )
-    return Managed(event, document.read(found.document))
 
 
 @dataclass
@@ -353,7 +355,10 @@ def _once(event: IssuerRegistered) -> bool:
 
 def unreachable(url: str) -> str | None:
     """Returns why public keys may not be fetched from the OIDC issuer at `url`, or None if the URL is acceptable."""
-    parts = urlsplit(url)
+    try:
+        parts = urlsplit(url)
+    except ValueError as error:
+        return f"this is not a valid URL ({error}); expected https://HOST/PATH"
     if parts.query or parts.fragment or parts.username or parts.password or not parts.hostname:
         return "its keys cannot be fetched from this URL; expected https://HOST/PATH without query, fragment and user"
     if parts.scheme != "https" and parts.hostname not in LOOPBACK:

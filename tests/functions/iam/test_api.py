@@ -12,6 +12,8 @@ from tests.functions.iam import principals
 from tests.functions.iam.principals import call, refused
 from tests.functions.kms.local_system import System
 
+from sixfold_functions.iam import aws_policies
+
 DECRYPT = {"Effect": "Allow", "Action": "kms:*", "Resource": "*"}
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -61,6 +63,8 @@ async def test_a_user_may_what_its_policies_allow_and_nothing_else(system: Syste
     assert (await call(iam.create_access_key))["AccessKey"]["UserName"] == "alice"
     assert await refused(iam.create_user, UserName="mallory") == ("AccessDenied", 403)
     assert await refused(iam.create_access_key, UserName="bob") == ("AccessDenied", 403)
+    assert await refused(iam.update_user, UserName="nobody") == ("AccessDenied", 403)
+    assert await refused(iam.update_group, GroupName="nobody") == ("AccessDenied", 403)
     assert (await refused(principals.client(system, "kms", key).list_keys))[0] == "AccessDeniedException"
     await system.audited("CreateUser", "AccessDenied")
     identity = (await system.audited("ListKeys", "AccessDeniedException"))["userIdentity"]
@@ -77,6 +81,7 @@ async def test_a_user_has_quotas_and_is_deleted_after_all_that_it_has(system: Sy
     assert made["Arn"] == f"{principals.ACCOUNT}:user/team/alice"
     assert (await call(iam.get_user, **alice))["User"]["Tags"] == [{"Key": "team", "Value": "risk"}]
     assert await refused(iam.create_user, UserName="with space") == ("ValidationError", 400)
+    assert await refused(iam.create_open_id_connect_provider, Url="https://[::1") == ("InvalidInput", 400)
     keys = [(await call(iam.create_access_key, **alice))["AccessKey"]["AccessKeyId"] for _ in range(2)]
     assert await refused(iam.create_access_key, **alice) == ("LimitExceeded", 409)
     assert await refused(iam.create_access_key) == ("ValidationError", 400)
@@ -130,6 +135,29 @@ async def test_lists_come_in_pages(system: System) -> None:
     only = await call(iam.list_users, PathPrefix="/b/")
     assert [user["UserName"] for user in only["Users"]] == ["user-3"]
     assert await refused(iam.list_users, Marker="not one of ours!") == ("ValidationError", 400)
+
+
+async def test_a_list_of_awss_policies_loads_no_document(system: System, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(aws_policies, "find")
+    page = await call((await principals.operator(system)).list_policies, PathPrefix="/job-function/")
+    [billing] = [each for each in page["Policies"] if each["PolicyName"] == "Billing"]
+    assert (billing["Arn"], billing["DefaultVersionId"][0]) == ("arn:aws:iam::aws:policy/job-function/Billing", "v")
+
+
+async def test_a_deny_by_tag_protects_policies_providers_and_access_keys(system: System) -> None:
+    iam, tags = await principals.operator(system), [{"Key": "kept", "Value": "yes"}]
+    deny = {**principals.ALLOW_ALL, "Effect": "Deny", "Condition": {"Null": {"aws:ResourceTag/kept": "false"}}}
+    key = await principals.user(system, "alice", principals.ALLOW_ALL, deny)
+    await call(iam.tag_user, UserName="alice", Tags=tags)
+    policy = await call(iam.create_policy, PolicyName="p", PolicyDocument=principals.document(DECRYPT), Tags=tags)
+    await call(iam.create_open_id_connect_provider, Url="https://kept.example.com", Tags=tags)
+    alice, arn = principals.client(system, "iam", key), f"{principals.ACCOUNT}:oidc-provider/kept.example.com"
+    for other_name in ("https://kept.example.com", arn.replace("0", "1")):
+        await call(alice.delete_open_id_connect_provider, OpenIDConnectProviderArn=other_name)
+    await call(iam.get_open_id_connect_provider, OpenIDConnectProviderArn=arn)
+    assert (await refused(alice.delete_open_id_connect_provider, OpenIDConnectProviderArn=arn))[1] == 403
+    assert (await refused(alice.delete_policy, PolicyArn=policy["Policy"]["Arn"]))[1] == 403
+    assert (await refused(alice.get_access_key_last_used, AccessKeyId=key["AccessKeyId"]))[1] == 403
 
 
 async def test_policies_and_grants_mean_who_had_the_name_when_they_were_stored(system: System) -> None:

@@ -10,6 +10,10 @@ from tests.functions.iam import principals
 from tests.functions.iam.principals import call, refused
 from tests.functions.kms.local_system import System
 
+from sixfold_functions.iam.api import groups, operation, users
+from sixfold_functions.iam.directory import Directory, open_directory
+from sixfold_functions.iam.explain import session_of
+
 KEYS = {"Effect": "Allow", "Action": "kms:*", "Resource": "*"}
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 LOOKING = {"Effect": "Allow", "Action": ["kms:List*", "kms:Describe*"], "Resource": "*"}
@@ -99,9 +103,33 @@ async def test_a_simulation_finds_an_explicit_deny_in_the_context_that_it_is_giv
     iam = await principals.operator(system)
     asked = {"PolicySourceArn": f"{principals.ACCOUNT}:user/alice", "ActionNames": ["kms:Decrypt"]}
     entry = {"ContextKeyName": "aws:RequestTag/team", "ContextKeyValues": ["risk"], "ContextKeyType": "string"}
-    for entries, decision in (([], "allowed"), ([entry], "explicitDeny")):
+    for entries, decision in (([{"ContextKeyType": "string"}], "allowed"), ([entry], "explicitDeny")):
         [found] = (await call(iam.simulate_principal_policy, **asked, ContextEntries=entries))["EvaluationResults"]
         assert found["EvalDecision"] == decision
+
+
+async def test_a_simulation_needs_permission_for_the_real_path(system: System) -> None:
+    only = {"Effect": "Allow", "Action": "iam:Simulate*", "Resource": f"{principals.ACCOUNT}:user/dev/*"}
+    iam = principals.client(system, "iam", await principals.user(system, "alice", only))
+    asked = {"PolicySourceArn": f"{principals.ACCOUNT}:user/dev/alice", "ActionNames": ["kms:Decrypt"]}
+    assert await refused(iam.simulate_principal_policy, **asked) == ("AccessDenied", 403)
+
+
+async def test_a_rename_that_breaks_off_keeps_keys_in_their_groups_and_can_be_repeated(system: System) -> None:
+    iam, key = await principals.operator(system), (await principals.user(system, "alice"))["AccessKeyId"]
+    await call(iam.create_group, GroupName="g")
+    await call(iam.add_user_to_group, GroupName="g", UserName="alice")
+    stored = await (await system.process.resources.get(open_directory)).current()
+    known = Directory(users=dict(stored.users), groups=dict(stored.groups), keys=dict(stored.keys))
+    names = {"UserName": "alice", "NewUserName": "bob", "GroupName": "g", "NewGroupName": "h"}
+    ask = operation.OperationRequest(names, known, session_of(known, "user/alice", 0, tags={}), 0, bytes, str)
+    for update in (users.update, groups.update):
+        for change in update(ask).changes[:-1]:
+            known.apply(change)
+            assert known.groups_of(known.keys[key].user)
+        for change in update(ask).changes:
+            known.apply(change)
+    assert (list(known.users), list(known.groups), known.groups["h"].event.members) == (["bob"], ["h"], ["bob"])
 
 
 async def test_a_keys_policy_reaches_a_user_past_its_boundary_and_no_role(system: System) -> None:

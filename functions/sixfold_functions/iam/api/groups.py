@@ -63,7 +63,9 @@ def update(ask: OperationRequest) -> OperationResult:
     """Handles UpdateGroup: changes the name or path. The group keeps its unique id."""
     old = operation.group_of(ask).event
     name = ask.get("NewGroupName", old.name)
-    if name != old.name and operation.taken((each for each in ask.directory.groups if each != old.name), name):
+    # After an unfinished rename, the group has both names. The call can then be repeated.
+    others = (each.name for each in ask.directory.groups.values() if each.unique_id != old.group_id)
+    if name != old.name and operation.taken(others, name):
         raise operation.exists(f"Group with name {name}")
     new = replace(old, entry=f"group/{name}", name=name, path=ask.get("NewPath", old.path))
     operation.valid(directory.group_of, new)
@@ -72,8 +74,8 @@ def update(ask: OperationRequest) -> OperationResult:
 
 def renamed(ask: OperationRequest) -> list[str]:
     """Returns the ARN that the group will have after UpdateGroup. The caller needs permission for this ARN as well."""
-    old = operation.group_of(ask).event
-    return [group_arn(ask.get("NewGroupName", old.name), ask.get("NewPath", old.path))]
+    old = ask.directory.groups.get(ask.parameters["GroupName"])
+    return [] if old is None else [group_arn(ask.get("NewGroupName", old.name), ask.get("NewPath", old.event.path))]
 
 
 def delete(ask: OperationRequest) -> OperationResult:

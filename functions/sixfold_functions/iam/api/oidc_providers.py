@@ -16,7 +16,7 @@ from sixfold_functions.iam.api import operation
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
 from sixfold_functions.iam.directory import issuer_arn
 from sixfold_functions.iam.errors import IamApiError
-from sixfold_functions.policy import trust_policy
+from sixfold_functions.policy import condition_keys, trust_policy
 
 PROVIDERS_MAX = 100
 """AWS's quota per account."""
@@ -67,8 +67,7 @@ def list_(ask: OperationRequest) -> OperationResult:
 
 def delete(ask: OperationRequest) -> OperationResult:
     """Handles DeleteOpenIDConnectProvider. No error if the provider does not exist, as in AWS."""
-    url = trust_policy.url_of(ask.parameters["OpenIDConnectProviderArn"])
-    event = ask.directory.registrations.get(url)
+    event = _named(ask)
     return OperationResult(
         changes=[] if event is None else [replace(event, jwks="", audiences=[], tags={}, deleted=True)]
     )
@@ -111,12 +110,23 @@ def list_tags(ask: OperationRequest) -> OperationResult:
     return operation.list_tags(ask, _find(ask))
 
 
-def _find(ask: OperationRequest) -> IssuerRegistered:
+def _named(ask: OperationRequest) -> IssuerRegistered | None:
+    """Returns the provider with exactly the ARN in the request, because the permission is checked for that text."""
     arn = ask.parameters["OpenIDConnectProviderArn"]
     found = ask.directory.registrations.get(trust_policy.url_of(arn))
-    if found is None or issuer_arn(found.url) != arn:
-        raise IamApiError("NoSuchEntity", f"OpenIDConnect Provider not found for arn {arn}")
+    return found if found is not None and issuer_arn(found.url) == arn else None
+
+
+def _find(ask: OperationRequest) -> IssuerRegistered:
+    found = _named(ask)
+    if found is None:
+        raise IamApiError("NoSuchEntity", f"OpenIDConnect Provider not found for arn {resource(ask)}")
     return found
+
+
+def _tags(ask: OperationRequest) -> dict[str, tuple[str, ...]]:
+    found = _named(ask)
+    return {} if found is None else condition_keys.of_resource_tags(found.tags)
 
 
 def _checked(event: IssuerRegistered) -> IssuerRegistered:
@@ -129,13 +139,13 @@ def _checked(event: IssuerRegistered) -> IssuerRegistered:
 
 OPERATIONS = {
     "CreateOpenIDConnectProvider": Operation(create, resource, changes=True),
-    "GetOpenIDConnectProvider": Operation(get, resource),
+    "GetOpenIDConnectProvider": Operation(get, resource, context=_tags),
     "ListOpenIDConnectProviders": Operation(list_, lambda _: issuer_arn("https://*")),
-    "DeleteOpenIDConnectProvider": Operation(delete, resource, changes=True),
-    "AddClientIDToOpenIDConnectProvider": Operation(add_client, resource, changes=True),
-    "RemoveClientIDFromOpenIDConnectProvider": Operation(remove_client, resource, changes=True),
-    "UpdateOpenIDConnectProviderThumbprint": Operation(update_thumbprints, resource, changes=True),
-    "TagOpenIDConnectProvider": Operation(tag, resource, changes=True),
-    "UntagOpenIDConnectProvider": Operation(untag, resource, changes=True),
-    "ListOpenIDConnectProviderTags": Operation(list_tags, resource),
+    "DeleteOpenIDConnectProvider": Operation(delete, resource, changes=True, context=_tags),
+    "AddClientIDToOpenIDConnectProvider": Operation(add_client, resource, changes=True, context=_tags),
+    "RemoveClientIDFromOpenIDConnectProvider": Operation(remove_client, resource, changes=True, context=_tags),
+    "UpdateOpenIDConnectProviderThumbprint": Operation(update_thumbprints, resource, changes=True, context=_tags),
+    "TagOpenIDConnectProvider": Operation(tag, resource, changes=True, context=_tags),
+    "UntagOpenIDConnectProvider": Operation(untag, resource, changes=True, context=_tags),
+    "ListOpenIDConnectProviderTags": Operation(list_tags, resource, context=_tags),
 }

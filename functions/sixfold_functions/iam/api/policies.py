@@ -198,7 +198,7 @@ def list_(ask: OperationRequest) -> OperationResult:
     """Handles ListPolicies."""
     prefix, scope = ask.get("PathPrefix", "/"), ask.get("Scope", "All")
     own = [arn for arn, each in ask.directory.managed.items() if each.event.path.startswith(prefix)]
-    of_aws = [arn for arn in aws_policies.arns() if arn.startswith(f"{aws_policies.PREFIX}{prefix}")]
+    of_aws = [arn for arn in aws_policies.listed() if arn.startswith(f"{aws_policies.PREFIX}{prefix}")]
     arns = [*(own if scope != "AWS" else ()), *(of_aws if scope != "Local" else ())]
     if ask.get("OnlyAttached"):
         arns = [arn for arn in arns if _attached_to(ask, arn)]
@@ -206,9 +206,9 @@ def list_(ask: OperationRequest) -> OperationResult:
 
 
 def _listed(ask: OperationRequest, arn: str) -> dict[str, Any]:
-    found = ask.directory.managed_policy(arn)
-    assert found is not None
-    return _told(ask, found)
+    """Formats a policy for ListPolicies. Does not load the document of a policy of AWS, because that is slow."""
+    own = ask.directory.managed.get(arn)
+    return _told(ask, own or Managed(directory.aws_policy_event(aws_policies.listed()[arn]), ()))
 
 
 def delete(ask: OperationRequest) -> OperationResult:
@@ -368,17 +368,22 @@ def _version_told(event: PolicyChanged, version: str, *, text: bool = True) -> d
     }
 
 
+def _tags(ask: OperationRequest) -> dict[str, tuple[str, ...]]:
+    found = ask.directory.managed.get(ask.parameters["PolicyArn"])
+    return {} if found is None else condition_keys.of_resource_tags(found.event.tags)
+
+
 MANAGED_OPERATIONS = {
     "CreatePolicy": Operation(create, resource, changes=True),
-    "GetPolicy": Operation(get, resource),
+    "GetPolicy": Operation(get, resource, context=_tags),
     "ListPolicies": Operation(list_, lambda _: policy_arn("*")),
-    "DeletePolicy": Operation(delete, resource, changes=True),
-    "CreatePolicyVersion": Operation(create_version, resource, changes=True),
-    "GetPolicyVersion": Operation(get_version, resource),
-    "ListPolicyVersions": Operation(list_versions, resource),
-    "SetDefaultPolicyVersion": Operation(set_default, resource, changes=True),
-    "DeletePolicyVersion": Operation(delete_version, resource, changes=True),
-    "ListEntitiesForPolicy": Operation(entities_for, resource),
+    "DeletePolicy": Operation(delete, resource, changes=True, context=_tags),
+    "CreatePolicyVersion": Operation(create_version, resource, changes=True, context=_tags),
+    "GetPolicyVersion": Operation(get_version, resource, context=_tags),
+    "ListPolicyVersions": Operation(list_versions, resource, context=_tags),
+    "SetDefaultPolicyVersion": Operation(set_default, resource, changes=True, context=_tags),
+    "DeletePolicyVersion": Operation(delete_version, resource, changes=True, context=_tags),
+    "ListEntitiesForPolicy": Operation(entities_for, resource, context=_tags),
 }
 
 
@@ -406,7 +411,7 @@ def simulate(ask: OperationRequest) -> OperationResult:
     policies = [*((each.label, each.policy) for each in own), *given]
     context = authorization.principal_context(ask.directory, session, ask.now_ms / 1000)
     context |= {
-        condition_keys.spelled(each["ContextKeyName"]): tuple(each["ContextKeyValues"])
+        condition_keys.spelled(each.get("ContextKeyName", "")): tuple(each.get("ContextKeyValues", ()))
         for each in ask.get("ContextEntries", ())
     }
     calls = [
@@ -446,8 +451,12 @@ def _simulated(policies: list[tuple[str, Policy]], boundary: Named | None, reque
 
 
 def _simulated_entity(ask: OperationRequest) -> str:
-    """Returns the ARN of the user or role that is simulated."""
-    return str(ask.parameters["PolicySourceArn"])
+    """Returns the ARN of the user or role that is simulated, with its real path instead of the one in the request."""
+    named = str(ask.parameters["PolicySourceArn"])
+    try:
+        return authorization.principal_arn(session_of(ask.directory, named, ask.now_ms / 1000, tags={}))
+    except InvalidEntryError:
+        return named
 
 
 SIMULATION_OPERATIONS = {"SimulatePrincipalPolicy": Operation(simulate, _simulated_entity)}

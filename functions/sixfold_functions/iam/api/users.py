@@ -14,6 +14,7 @@ from sixfold_functions.iam.api.operation import Operation, OperationRequest, Ope
 from sixfold_functions.iam.directory import ACCOUNT, ROOT_ARN, User, user_arn
 from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts import sessions
+from sixfold_functions.policy import condition_keys
 
 USERS_MAX, KEYS_MAX = 5000, 2
 """AWS's quotas: users per account, and access keys per user."""
@@ -30,7 +31,7 @@ def resource(ask: OperationRequest) -> str:
 def tags(ask: OperationRequest) -> Mapping[str, tuple[str, ...]]:
     """Returns the values of the policy condition keys that describe the user's tags and permissions boundary."""
     found = ask.directory.users.get(ask.get("UserName", ask.session.name))
-    own = {} if found is None else {f"aws:ResourceTag/{name}": (text,) for name, text in found.event.tags.items()}
+    own = {} if found is None else condition_keys.of_resource_tags(found.event.tags)
     return {**own, **operation.present(found), **operation.asked(ask)}
 
 
@@ -77,30 +78,34 @@ def list_(ask: OperationRequest) -> OperationResult:
 
 
 def update(ask: OperationRequest) -> OperationResult:
-    """Handles UpdateUser: changes the name or path. The user keeps its unique id, access keys and groups."""
+    """Handles UpdateUser: changes the name or path. The user keeps its unique id, access keys and groups.
+
+    A rename is stored in several steps. After each one, the access keys belong to a user who is in all the groups, and
+    the call can be repeated.
+    """
     old = operation.user_of(ask).event
     name = ask.get("NewUserName", old.name)
-    if name != old.name and operation.taken((each for each in ask.directory.users if each != old.name), name):
+    others = (each.name for each in ask.directory.users.values() if each.unique_id != old.user_id)
+    if name != old.name and operation.taken(others, name):
         raise operation.exists(f"User with name {name}")
     new = replace(old, entry=f"user/{name}", name=name, path=ask.get("NewPath", old.path))
     operation.valid(directory.user_of, new)
     if name == old.name:
         return OperationResult(changes=[new])
     keys = [replace(each, user=name) for each in ask.directory.keys_of(old.name)]
-    groups = [
-        replace(each.event, members=[name if member == old.name else member for member in each.event.members])
-        for each in ask.directory.groups_of(old.name)
-    ]
-    return OperationResult(changes=[new, *keys, *groups, replace(old, tags={}, ssh_keys=[], deleted=True)])
+    groups = [each.event for each in ask.directory.groups_of(old.name)]
+    joined = [replace(each, members=list(dict.fromkeys([*each.members, name]))) for each in groups]
+    left = [replace(each, members=[member for member in each.members if member != old.name]) for each in joined]
+    return OperationResult(changes=[new, *joined, *keys, *left, replace(old, tags={}, ssh_keys=[], deleted=True)])
 
 
 def renamed(ask: OperationRequest) -> list[str]:
-    """Returns the ARN that the user will have after the UpdateUser request `ask`, as a list of one item.
+    """Returns the ARN that the user will have after the UpdateUser request `ask`; nothing if there is no such user.
 
     The caller needs permission for this new ARN as well as for the old one.
     """
-    old = operation.user_of(ask).event
-    return [user_arn(ask.get("NewUserName", old.name), ask.get("NewPath", old.path))]
+    old = ask.directory.users.get(ask.parameters["UserName"])
+    return [] if old is None else [user_arn(ask.get("NewUserName", old.name), ask.get("NewPath", old.event.path))]
 
 
 def delete(ask: OperationRequest) -> OperationResult:
@@ -187,9 +192,18 @@ def key_last_used(ask: OperationRequest) -> OperationResult:
 
 def key_owner(ask: OperationRequest) -> str:
     """Returns the ARN of the user who owns the access key that the request names."""
-    key = ask.directory.keys.get(ask.parameters["AccessKeyId"])
-    user = ask.directory.users.get(key.user) if key is not None else None
+    user = _owner(ask)
     return user.arn if user is not None else user_arn("*")
+
+
+def _owner_tags(ask: OperationRequest) -> Mapping[str, tuple[str, ...]]:
+    user = _owner(ask)
+    return {} if user is None else condition_keys.of_resource_tags(user.event.tags)
+
+
+def _owner(ask: OperationRequest) -> User | None:
+    key = ask.directory.keys.get(ask.parameters["AccessKeyId"])
+    return ask.directory.users.get(key.user) if key is not None else None
 
 
 def _key_of(ask: OperationRequest) -> AccessKeyChanged:
@@ -226,7 +240,7 @@ OPERATIONS = {
     "ListAccessKeys": Operation(list_keys, resource, context=tags),
     "UpdateAccessKey": Operation(update_key, resource, changes=True, context=tags),
     "DeleteAccessKey": Operation(delete_key, resource, changes=True, context=tags),
-    "GetAccessKeyLastUsed": Operation(key_last_used, key_owner),
+    "GetAccessKeyLastUsed": Operation(key_last_used, key_owner, context=_owner_tags),
 }
 
 
