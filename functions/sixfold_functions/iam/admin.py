@@ -30,8 +30,9 @@ async def register_issuer(
 ) -> None:
     """Registers an issuer whose tokens for `audiences` are accepted if a key in `jwks` signed them.
 
-    Raises UsageError for invalid values.
+    An existing issuer gets these audiences and keys, and keeps its other tags. Raises UsageError for invalid values.
     """
+    known = (await _directory(process)).registrations.get(url)
     now_ms = clocks.now_ms(process.clock)
     event = IssuerRegistered(
         entry=f"issuer/{url}",
@@ -39,7 +40,7 @@ async def register_issuer(
         audiences=list(audiences),
         jwks=jwks,
         registered_at_ms=now_ms,
-        tags=dict(tags or {}),
+        tags={**(known.tags if known else {}), **(tags or {})},
     )
     try:
         directory.issuer_of(event)

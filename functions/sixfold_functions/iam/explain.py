@@ -14,8 +14,8 @@ from sixfold_functions.iam.directory import ACCOUNT, ROOT_ARN, Directory, Invali
 from sixfold_functions.iam.errors import IamApiError
 from sixfold_functions.iam.sts import assume_role, sessions
 from sixfold_functions.iam.sts.assume_role import role_name
+from sixfold_functions.policy import condition_keys, trust_policy
 from sixfold_functions.policy import explain as policy_explain
-from sixfold_functions.policy import trust_policy
 from sixfold_functions.policy.conditions import Context
 from sixfold_functions.policy.document import Principal, Request
 from sixfold_functions.policy.explain import Finding
@@ -84,6 +84,9 @@ def explain(
     Raises InvalidEntryError if a policy is missing or invalid.
     """
     own, boundary, narrowing = authorization.policies_of(directory, session)
+    role = directory.roles.get(resource.rpartition("/")[2])
+    if action == trust_policy.ASSUME and role is not None:
+        context = {**condition_keys.of_resource_tags(role.event.tags), **context}
     request = Request(action, resource, {**authorization.principal_context(directory, session, now_s), **context})
     named = [(f"identity policy {each.label}", each.policy) for each in own]
     narrow = [

@@ -48,6 +48,7 @@ async def test_a_user_is_made_shown_and_deleted(system: System, tmp_path: Path) 
     assert (await told(system, "user", "create", "alice"))["Arn"].endswith(":user/alice")
     path, policy = tmp_path / "credentials", tmp_path / "policy.json"
     policy.write_text(principals.document(ALLOW_ALL))
+    assert (await typed(system, "user", "create-key", "alice", "--out", str(tmp_path))).exit_code != 0
     made = await told(system, "user", "create-key", "alice", "--out", str(path))
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert "SecretAccessKey" not in made
@@ -86,6 +87,8 @@ async def test_a_role_is_made_trusted_anew_and_its_sessions_revoked(system: Syst
     made = await told(system, "role", "create", "reader", "--trust", str(trust), "--policy", str(policy))
     [row] = await told(system, "role", "list")
     assert (row["Arn"], row["Trusts"]) == (made["Arn"], [f"{principals.ACCOUNT}:user/bob"])
+    await told(system, "user", "delete", "bob")
+    assert (await told(system, "role", "list"))[0]["Trusts"][0].startswith("AIDA")
     assert (await told(system, "role", "show-policy", "reader", "own"))["Statement"] == [ALLOW_ALL]
     ask = principals.client(system, "sts", key).assume_role
     names = {"RoleArn": made["Arn"], "RoleSessionName": "batch"}
@@ -138,6 +141,7 @@ async def test_an_issuer_is_registered_by_its_url(system: System, tmp_path: Path
     keys = tmp_path / "jwks.json"
     keys.write_text(development_issuer.create(tmp_path, "elsewhere"))
     await told(system, "issuer", "create", url, "--audience", "sixfold", "--jwks", str(keys), "--once")
+    await told(system, "issuer", "create", url, "--audience", "sixfold", "--jwks", str(keys))
     directory = await (await system.process.resources.get(open_directory)).current()  # the list may lag behind --jwks
     [row] = [each for each in await told(system, "issuer", "list") if each["Url"] == url]
     assert (row["ClientIDList"], len(directory.issuers[url].keys.keys)) == (["sixfold"], 1)
@@ -193,3 +197,11 @@ async def test_an_explanation_rests_on_what_the_call_would_be(system: System) ->
     assert await decided("kms:UpdateAlias", key) == "allowed"
     assert await decided("kms:UpdateAlias", key, "--condition", "aws:securetransport=true") == "denied"
     assert await decided("kms:UpdateAlias", "alias/moved") == "denied"
+
+
+async def test_an_explanation_of_assume_role_knows_the_roles_tags(system: System) -> None:
+    tagged = {"StringEquals": {"aws:ResourceTag/team": "risk"}}
+    await principals.user(system, "alice", {**ALLOW_ALL, "Condition": tagged})
+    trusted = principals.trust("000000000000", tagged)
+    arn = await principals.role(system, "r", trusted, Tags=[{"Key": "team", "Value": "risk"}])
+    assert (await told(system, "policy", "explain", "user/alice", "sts:AssumeRole", arn))["decision"] == "allowed"

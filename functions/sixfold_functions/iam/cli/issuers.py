@@ -120,7 +120,9 @@ def create(
     ] = False,
     jwks: Annotated[
         Path | None,
-        typer.Option(help="File with its public keys (JWKS). Also replaces the keys of an existing issuer."),
+        typer.Option(
+            help="File with its public keys (JWKS). Also replaces the keys and audiences of an existing issuer."
+        ),
     ] = None,
     as_json: output.JsonOption = False,
 ) -> None:

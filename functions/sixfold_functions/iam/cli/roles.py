@@ -128,11 +128,10 @@ def list_roles(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
     common.table(rows, columns, as_json=as_json)
 
 
-def _trusted(document: dict[str, Any]) -> set[str]:
-    """Returns the principals that a trust policy names."""
-    return {
-        principal.name for statement in trust_policy.parse(json.dumps(document)) for principal in statement.principals
-    }
+def _trusted(policy: dict[str, Any]) -> set[str]:
+    """Returns the principals that a trust policy names. A deleted user or role appears as its unique id."""
+    statements = document.read(json.dumps(policy))
+    return {trust_policy.url_of(each.name) for statement in statements for each in statement.principals}
 
 
 @app.command()

@@ -99,7 +99,11 @@ def create_key(
     async def write() -> None:
         private_files.replace(out, text.encode())
 
-    base.run(write())
+    try:
+        base.run(write())
+    except BaseException:  # the secret is lost, and the key would count against the user's quota
+        common.iam(ctx, "delete_access_key", UserName=name, AccessKeyId=key_id)
+        raise
     told = {"AccessKeyId": key_id, "UserName": name, "file": str(out)}
     common.show(told, lambda: f"Access key {key_id} is stored in {out}.", as_json=as_json)
 
