@@ -7,11 +7,12 @@ moved to another key. Each region has its own keys; a multi-Region key has the s
 
 from __future__ import annotations
 
+import copy
 import hmac
 import json
 import re
 import uuid
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -96,6 +97,8 @@ class Region:
             case KeyChanged():
                 before = self.keys.get(event.key_id, event).versions
                 lost = [epoch_of(before[version]) for version in before.keys() - event.versions.keys()]
+                if event.origin == EXTERNAL:  # compaction may have removed the record from before the loss
+                    lost += [facts_of(event, version).lost_epoch for version in event.version_facts]
                 self.lost_epoch = max([self.lost_epoch, *lost])
                 self.keys[event.key_id] = event
                 self.by_version.update(dict.fromkeys(event.versions, event.key_id))
@@ -109,6 +112,12 @@ class Region:
                 self.grants.setdefault(event.key_id, {})[event.grant_id] = event
             case KeyUsed():
                 self.uses[event.key_id] = event
+
+    def copied(self) -> Region:
+        """Returns a copy to which events can be applied without changing this region."""
+        made = Region(**{name: copy.copy(value) for name, value in vars(self).items()})
+        made.grants = {key_id: dict(grants) for key_id, grants in self.grants.items()}
+        return made
 
     def find(self, named: str) -> KeyLookup:
         """Looks up a KMS key of this region. `named` is a key id, an alias or an ARN."""
@@ -210,6 +219,14 @@ class KeyStore:
         if isinstance(event, KeyChanged | AliasChanged | GrantChanged | KeyUsed):
             self.changes += not isinstance(event, KeyUsed)
             self._regions.setdefault(event.region, Region(event.region)).apply(event)
+
+    def after(self, events: Iterable[object]) -> KeyStore:
+        """Returns a copy of this store with `events` applied."""
+        made = KeyStore()
+        made._regions = {name: region.copied() for name, region in self._regions.items()}
+        for event in events:
+            made.apply(event)
+        return made
 
     def regions(self) -> list[Region]:
         """Returns the regions that have or had keys."""
@@ -329,6 +346,8 @@ class MaterialInfo(msgspec.Struct, frozen=True):
     description: str = ""
     waits: bool = False
     """Whether it was imported for the key's next rotation. It is not used before that."""
+    lost_epoch: int = 0
+    """Newest epoch of any imported material that the key lost while this version was current; 0 if there is none."""
 
 
 def facts_of(key: KeyChanged, version: str) -> MaterialInfo:
@@ -368,8 +387,13 @@ def without(key: KeyChanged, version: str) -> KeyChanged:
     If the key cannot work without that material, its state becomes PendingImport.
     """
     left = replace(key, versions={name: wrapped for name, wrapped in key.versions.items() if name != version})
+    current = facts_of(key, key.current_version)
+    lost_epoch = max(current.lost_epoch, epoch_of(key.versions[version]))
+    left = told(left, key.current_version, replace(current, lost_epoch=lost_epoch))
     if facts_of(key, version).waits:
-        facts = {name: text for name, text in key.version_facts.items() if name != version}
+        if key.multi_region == "REPLICA":  # its primary key still waits for the material
+            return left
+        facts = {name: text for name, text in left.version_facts.items() if name != version}
         return replace(left, version_facts=facts)
     if key.state not in ("Enabled", "Disabled"):
         return left

@@ -87,10 +87,10 @@ def followed(replica: KeyChanged, primary: KeyChanged) -> KeyChanged:
     if not external:
         return following
     for version in primary.version_facts:
-        # The owner sets the expiration of imported material in each region separately.
+        # The owner imports and deletes material, and sets its expiration, in each region separately.
         own = key_store.facts_of(replica, version) if version in replica.version_facts else MaterialInfo(0)
         facts = replace(key_store.facts_of(primary, version), ends_ms=own.ends_ms, description=own.description)
-        following = key_store.told(following, version, facts)
+        following = key_store.told(following, version, replace(facts, lost_epoch=own.lost_epoch))
     return following
 
 

@@ -180,7 +180,9 @@ def test_deleted_material_is_out_of_a_recorded_import_once_its_epochs_key_is_des
     )
     assert kms.ring.lost_epoch == 0
     kms("DeleteImportedKeyMaterial", KeyId=key)
-    assert kms.ring.lost_epoch == DOMAIN.epoch, "so that the next epoch begins"
+    compacted = key_store.KeyStore()
+    compacted.apply(kms.ring.of("local").keys[key])
+    assert kms.ring.lost_epoch == compacted.lost_epoch == DOMAIN.epoch, "so that the next epoch begins"
     later = DOMAIN._replace(key=b"e" * 32, epoch=2)
     with pytest.raises(ciphertext.InvalidBlobError):
         key_store.unwrap(later, known, known.current_version)

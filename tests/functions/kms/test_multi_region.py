@@ -9,6 +9,7 @@ import pytest
 from tests.functions.kms.test_import_material import MATERIAL, OTHER, STAYS, sent
 from tests.functions.kms.test_operations import ALLOWED, DAY_MS, SILENT, Kms, caller, policy, statement
 
+from sixfold_functions.kms.key_store import KeyStore
 from sixfold_functions.kms.operations import lifecycle
 
 NORTH, WEST, EAST = "eu-north-1", "us-west-2", "ap-east-1"
@@ -102,6 +103,21 @@ def test_a_primary_key_goes_after_its_last_replica(north: Kms) -> None:
     assert north.refused("DescribeKey", KeyId=key) == "NotFoundException"
 
 
+def test_a_new_replica_gets_no_grant_or_alias_of_a_deleted_one_after_compaction(north: Kms) -> None:
+    key, west = replicated(north)
+    west("CreateAlias", AliasName="alias/old", TargetKeyId=key)
+    west("CreateGrant", KeyId=key, GranteePrincipal="arn:aws:iam::000000000000:role/r", Operations=["Decrypt"])
+    west("ScheduleKeyDeletion", KeyId=key, PendingWindowInDays=7)
+    region, restarted = west.ring.of(WEST), KeyStore()
+    records: list[Any] = [*region.aliases.values(), *region.grants[key].values()]
+    north.now_ms += 7 * DAY_MS
+    records += north.tend()
+    north("ReplicateKey", KeyId=key, ReplicaRegion=WEST)
+    for last in {each.entry: each for each in [*records, region.keys[key]]}.values():
+        restarted.apply(last)
+    assert (restarted.of(WEST).aliases, restarted.of(WEST).grants.get(key, {})) == ({}, {})
+
+
 def test_who_replicates_needs_permission_in_both_regions(north: Kms) -> None:
     key = north.key(MultiRegion=True)
     allowed = caller("r")
@@ -137,7 +153,12 @@ def test_imported_material_is_brought_to_each_region_by_its_owner(north: Kms) ->
     assert north.refused("RotateKeyOnDemand", KeyId=key) == "KMSInvalidStateException"
     assert described(west, key)["KeyState"] == "Enabled", "what only waits is not needed yet"
     west("ImportKeyMaterial", **sent(west, key, OTHER), **STAYS)
+    west("DeleteImportedKeyMaterial", KeyId=key, KeyMaterialId=listed[-1]["KeyMaterialId"])
+    west("ImportKeyMaterial", **sent(west, key, OTHER), **STAYS)
     north("RotateKeyOnDemand", KeyId=key)
+    restarted = KeyStore()
+    restarted.apply(west.ring.of(WEST).keys[key])
+    assert restarted.lost_epoch == 1, "the replica's last record tells of the deleted material"
     sealed = west("Encrypt", KeyId=key, Plaintext=b"y")["CiphertextBlob"]
     assert north("Decrypt", CiphertextBlob=sealed)["Plaintext"] == b"y"
     west("DeleteImportedKeyMaterial", KeyId=key)

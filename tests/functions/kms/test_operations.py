@@ -166,6 +166,14 @@ def test_a_key_is_destroyed_after_its_waiting_period_with_its_aliases_and_grants
     assert [each["KeyId"] for each in kms("ListKeys")["Keys"]] == [other]
 
 
+def test_an_rsa_ciphertext_that_looks_like_a_symmetric_one_has_no_material_id(monkeypatch: pytest.MonkeyPatch) -> None:
+    kms = Kms()
+    blob = kms("Encrypt", KeyId=kms.key(), Plaintext=b"x")["CiphertextBlob"]
+    rsa = kms.key(KeySpec="RSA_2048", KeyUsage="ENCRYPT_DECRYPT")
+    monkeypatch.setattr(asymmetric, "decrypt", lambda *_: b"x")
+    assert "KeyMaterialId" not in kms("Decrypt", KeyId=rsa, CiphertextBlob=blob, EncryptionAlgorithm="RSAES_OAEP_SHA_1")
+
+
 def test_a_key_has_at_most_fifty_aliases() -> None:
     kms = Kms()
     full, other = kms.key(), kms.key()

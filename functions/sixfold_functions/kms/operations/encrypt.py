@@ -33,18 +33,17 @@ def decrypt(call: Call) -> Outcome:
     """
     key, plaintext, algorithm = opened(call, "Decrypt", "KeyId", "EncryptionAlgorithm", "EncryptionContext")
     authorization.dry_run(call)
-    return _done(key, Plaintext=plaintext, EncryptionAlgorithm=algorithm, **_material_in(call, "KeyMaterialId"))
+    return _done(key, Plaintext=plaintext, EncryptionAlgorithm=algorithm, **_material_in(call, key, "KeyMaterialId"))
 
 
-def _material_in(call: Call, member: str) -> dict[str, str]:
+def _material_in(call: Call, key: KeyChanged, member: str) -> dict[str, str]:
     """Returns a response field with the id of the key material that encrypted the request's `CiphertextBlob`.
 
-    `member` is the name of the field. The result is empty for asymmetric keys.
+    `key` has decrypted the blob, and `member` is the name of the field. The result is empty for asymmetric keys.
     """
-    try:
-        return {member: keys.material_id(parse(call.get("CiphertextBlob", b""))[0].version_id.hex())}
-    except InvalidBlobError:
+    if key.spec != key_types.SYMMETRIC:
         return {}
+    return {member: keys.material_id(parse(call.get("CiphertextBlob", b""))[0].version_id.hex())}
 
 
 def _current_material(key: KeyChanged, member: str = "KeyMaterialId") -> dict[str, str]:
@@ -123,7 +122,7 @@ def re_encrypt(call: Call) -> Outcome:
             "KeyId": key_store.key_arn(key),
             "SourceEncryptionAlgorithm": source_algorithm,
             "DestinationEncryptionAlgorithm": algorithm,
-            **_material_in(call, "SourceKeyMaterialId"),
+            **_material_in(call, source, "SourceKeyMaterialId"),
             **_current_material(key, "DestinationKeyMaterialId"),
         },
         key_store.key_arn(key),

@@ -157,7 +157,7 @@ def due(call: Call) -> list[Change]:
     for known in call.region.keys.values():
         key = key_store.lapsed(known, now_ms)
         if key.state == "PendingDeletion" and key.deletion_at_ms <= now_ms:
-            changes.append(destroyed(key, now_ms))
+            changes += [*_dependents_removed(call, key), destroyed(key, now_ms)]
         elif key.multi_region == multi_region.REPLICA:
             changes += [key] if key is not known else []
         elif key.state == "Enabled" and key.rotation_days and key.rotates_at_ms <= now_ms:
@@ -168,8 +168,24 @@ def due(call: Call) -> list[Change]:
     return changes
 
 
+def _dependents_removed(call: Call, key: KeyChanged) -> list[Change]:
+    """Returns the changes that remove the grants and aliases of a replica that is being deleted.
+
+    For other keys, the record of the deletion is enough. That of a replica is lost in compaction if the primary key is
+    replicated to the same region again.
+    """
+    if key.multi_region != multi_region.REPLICA:
+        return []
+    grants = call.region.grants.get(key.key_id, {}).values()
+    aliases = (call.region.aliases[name] for name in call.region.aliases_of(key.key_id))
+    return [
+        *(replace(grant, retired=True) for grant in grants),
+        *(replace(alias, key_id="", changed_at_ms=call.service.now_ms) for alias in aliases),
+    ]
+
+
 def destroyed(key: KeyChanged, now_ms: int) -> KeyChanged:
-    """Returns what remains of a deleted key: its id, which is never reused, and the time of the deletion."""
+    """Returns what remains of a deleted key: its id and the time of the deletion."""
     return KeyChanged(
         entry=key.entry,
         key_id=key.key_id,
