@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import hmac
 import secrets
+from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from typing import Any, Literal, NamedTuple
 
@@ -76,6 +77,8 @@ class DomainKeys(NamedTuple):
     """Secret from which the ids of imported material are derived. It does not change with the epoch."""
     ciphers: dict[tuple[bytes, str, str], Any] | None = None
     """Cache of decrypted key versions, which is discarded together with the domain keys. None disables it."""
+    private_keys: OrderedDict[bytes, Any] | None = None
+    """The same for loaded private keys."""
 
     def __repr__(self) -> str:
         return f"DomainKeys({self.root_id})"

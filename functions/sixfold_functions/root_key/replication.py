@@ -166,15 +166,20 @@ def store(data_dir: Path, secret: bytes, asked: Request, body: bytes) -> bool:
 
 
 def _create(data_dir: Path, offered: _Reply) -> bool:
-    if offered.seal != KeyFileSeal.kind:
-        raise RootKeyError(
-            f"the home zone protects the root key with a seal ({offered.seal}), but this zone has none; "
-            "choose one here with `sixfold kms init`"
-        )
+    _refuse_sealed(offered, "init")
     seal = KeyFileSeal.new()
     seal.open(UnsealSecret())
     root_key.reseal(data_dir, offered.root, offered.clear, seal)
     return True
+
+
+def _refuse_sealed(offered: _Reply, command: str) -> None:
+    """Raises RootKeyError if the home zone has a seal. `command` gives this zone one."""
+    if offered.seal != KeyFileSeal.kind:
+        raise RootKeyError(
+            f"the home zone protects the root key with a seal ({offered.seal}), but this zone has none; "
+            f"choose one here with `sixfold kms {command}`"
+        )
 
 
 def _update(data_dir: Path, offered: _Reply) -> bool:
@@ -182,6 +187,8 @@ def _update(data_dir: Path, offered: _Reply) -> bool:
     own = root_key.opened(data_dir, document, root_key.given(data_dir))
     if own == offered.root:
         return False
+    if document.seal.kind == KeyFileSeal.kind:
+        _refuse_sealed(offered, "rotate-root --seal KIND")
     if own.id != offered.root.id and not is_copy(data_dir) and not other_zones(data_dir):
         # It is from `sixfold kms init`, or from a system that used this folder before and may need it again.
         private_files.write_new(path.with_name(f"root.{own.id}"), path.read_bytes())

@@ -168,7 +168,7 @@ def opened(data_dir: Path, document: Document, opening: UnsealSecret) -> Root:
     except SealedError:
         raise
     except RootKeyError as error:
-        raise RootKeyError(f"{path_of(data_dir)}: {error}") from error
+        raise type(error)(f"{path_of(data_dir)}: {error}") from error
 
 
 def given(data_dir: Path, *, held: bool = True) -> UnsealSecret:

@@ -3,7 +3,8 @@
 On access, the vault checks three files for changes: the root key file, the unseal secret, and the file that marks the
 system as sealed (locked). While the keys are available, it checks at most every `LOOK_S` seconds. Sealing the system or
 adding a domain key therefore takes effect within this time. Nothing is opened or derived again unless a file has
-changed, so a wrong passphrase does not cost an Argon2id computation per request.
+changed, so a wrong passphrase does not cost an Argon2id computation per request. Only a hardware token that has failed
+is tried again, every `RETRY_S` seconds.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import ctypes
 import os
 import resource
 import sys
+from collections import OrderedDict
 from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
@@ -24,7 +26,7 @@ from sixfold import clock as clocks
 from sixfold.process import Process
 from sixfold_functions.root_key import root_key, unseal_secrets
 from sixfold_functions.root_key.file_format import DomainKeys, Root
-from sixfold_functions.root_key.seals.seal import UnsealSecret
+from sixfold_functions.root_key.seals.seal import TokenUnavailableError, UnsealSecret
 
 # Protection of the process memory. Source: prctl(2), getrlimit(2), ptrace(2).
 
@@ -54,6 +56,7 @@ itself.
 """
 WATCH_S = 2.0
 """An idle process deletes its keys this long after the system was sealed."""
+RETRY_S = 15.0
 Seen = tuple[tuple[int, int, int] | None, ...]
 
 
@@ -80,7 +83,7 @@ class Vault:
         self._paths = [
             os.fspath(path(data_dir)) for path in (root_key.path_of, unseal_secrets.marker_of, unseal_secrets.path_of)
         ]
-        self._looked_s = float("-inf")
+        self._looked_s = self._refreshed_s = float("-inf")
         self._opened: Opened | root_key.RootKeyError = root_key.RootKeyError("the root key is not open yet")
         self._held: bytes = b""
         self._facts: Mapping[str, str] = {}
@@ -119,8 +122,8 @@ class Vault:
             self._looked_s = now_s
             if self._look() != self._seen:
                 self.refresh()
-        if isinstance(self._opened, root_key.SealedError):
-            raise root_key.SealedError(str(self._opened))
+        if isinstance(self._opened, (root_key.SealedError, TokenUnavailableError)):
+            raise type(self._opened)(str(self._opened))
         if isinstance(self._opened, root_key.RootKeyError):
             raise root_key.RootKeyError(f"{self._opened} (then start this process again)")
         return self._opened
@@ -138,7 +141,7 @@ class Vault:
                 "cannot open the root key; all key requests are rejected", action="kms.sealed", reason=str(error)
             )
             self._opened, self._held, self._facts = error, b"", {}
-        self._seen = seen
+        self._seen, self._refreshed_s = seen, self._clock.monotonic()
 
     def _open(self, first: bool) -> Root:
         """Reads and decrypts the root key file. With `first`, creates the file if it is missing.
@@ -168,7 +171,8 @@ class Vault:
     async def _watch(self) -> None:
         while True:
             await asyncio.sleep(clocks.until_tick_s(asyncio.get_running_loop().time(), WATCH_S))
-            if self._look() != self._seen:
+            failed = isinstance(self._opened, TokenUnavailableError)
+            if self._look() != self._seen or (failed and self._clock.monotonic() - self._refreshed_s >= RETRY_S):
                 await asyncio.to_thread(self.refresh)
 
     def _look(self) -> Seen:
@@ -177,7 +181,8 @@ class Vault:
 
 def _derived(opened: Root) -> Opened:
     older = {epoch: key for epoch, key in opened.domain_keys.items() if epoch != opened.epoch}
-    domain = DomainKeys(opened.epochs[opened.epoch], opened.id, opened.epoch, older, opened.derive("material ids"), {})
+    ids = opened.derive("material ids")
+    domain = DomainKeys(opened.epochs[opened.epoch], opened.id, opened.epoch, older, ids, {}, OrderedDict())
     return Opened(opened, (opened.derive("sts"), opened.derive("session")), domain)
 
 

@@ -142,6 +142,9 @@ def test_a_zone_keeps_its_own_seal_and_never_stores_a_sealed_root_key_without_on
     fetch(home, other)
     assert (root_key.open_root(other), root_key.status(other).seal) == (root_key.open_root(home), "passphrase")
     assert own in [path.read_bytes() for path in (other / "kms").glob("root.*")]
+    root_key.create(tmp_path / "c")
+    with pytest.raises(RootKeyError, match="sixfold kms rotate-root --seal"):
+        fetch(home, tmp_path / "c")
 
 
 async def test_every_zone_decrypts_what_any_zone_encrypts_while_an_epoch_changes(tmp_path: Path) -> None:

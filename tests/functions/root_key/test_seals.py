@@ -11,11 +11,14 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from tests.conftest import missing
+from tests.support.waiting import eventually
 
-from sixfold_functions.root_key import seals
+from sixfold.clock import SystemClock
+from sixfold_functions.root_key import root_key, seals, vault
 from sixfold_functions.root_key.seals import pkcs11_process, shamir
 from sixfold_functions.root_key.seals.key_file import NAME, CredentialSeal, KeyFileSeal
 from sixfold_functions.root_key.seals.passphrase import Cost, PassphraseSeal
@@ -214,6 +217,31 @@ def test_the_root_key_cannot_be_read_out_of_the_token(softhsm: Path) -> None:
     seal.forget()
     with pytest.raises(RootKeyError, match="no key with the id"):
         seal.unwrap(wrapped, AAD)
+
+
+def test_a_wrong_pin_is_sent_to_the_token_only_once(softhsm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    seal = TokenSeal(MODULE, "sixfold", softhsm.as_posix().encode().hex())
+    for _ in range(2):
+        with pytest.raises(RootKeyError, match="PIN is wrong"):
+            seal.open(UnsealSecret(pin="000000"))
+        monkeypatch.setattr(sys, "executable", "/bin/false")
+    with pytest.raises(SealedError):
+        seal.open(UnsealSecret(held=b"\xff" * 32))  # the key of another seal is no PIN
+
+
+async def test_a_process_gets_its_keys_when_the_token_is_back(
+    softhsm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root_key.create(tmp_path, seal=TokenSeal.new(MODULE, "sixfold", PIN))
+    monkeypatch.setattr(root_key, "given", lambda _: UnsealSecret(pin=PIN))
+    monkeypatch.setattr(vault, "WATCH_S", 0.01)
+    monkeypatch.setattr(vault, "RETRY_S", 0, raising=False)
+    keys = vault.Vault(tmp_path, SystemClock())
+    with mock.patch.object(sys, "executable", "/bin/false"), pytest.raises(RootKeyError, match="crashed"):
+        keys.domain()
+    keys.watch()
+    await eventually(lambda: isinstance(keys._opened, vault.Opened), "the vault is open")
+    await keys.close()
 
 
 def test_a_module_that_kills_its_process_takes_nobody_with_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

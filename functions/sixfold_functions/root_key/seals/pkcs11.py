@@ -14,6 +14,7 @@ Source: OASIS PKCS#11 3.1, 6.13.4 (AES-GCM), 4.6 (CKA_SENSITIVE, CKA_EXTRACTABLE
 from __future__ import annotations
 
 import base64
+import hashlib
 import os
 import secrets
 import subprocess
@@ -23,12 +24,22 @@ from typing import Any, Self
 
 import msgspec
 
-from sixfold_functions.root_key.seals.seal import IV_BYTES, RootKeyError, Seal, SealedError, SealStatus, UnsealSecret
+from sixfold_functions.root_key.seals.seal import (
+    IV_BYTES,
+    RootKeyError,
+    Seal,
+    SealedError,
+    SealStatus,
+    TokenUnavailableError,
+    UnsealSecret,
+)
 
 MODULE = "SIXFOLD_KMS_PKCS11_MODULE"
 """Path of the PKCS#11 library. Default: the library with which the root key was created."""
 ANSWER_S_MAX = 60.0
 """Timeout of a request to the token. Network HSMs respond within seconds."""
+_WRONG_PINS: set[bytes] = set()
+"""Hashes of the PINs that a token has rejected, each with the token and key. This process does not send them again."""
 
 
 class TokenSeal(Seal):
@@ -70,11 +81,14 @@ class TokenSeal(Seal):
     def open(self, opening: UnsealSecret) -> None:
         """Logs in to the token, and checks that it has the root key. Raises SealedError or RootKeyError.
 
-        The PIN is tried only once, because a token locks itself after a few wrong PINs.
+        A process tries a wrong PIN only once, because a token locks itself after a few wrong PINs.
         """
         if self._pin is not None:
             return
-        pin = opening.held.decode() or opening.pin
+        try:
+            pin = opening.held.decode() or opening.pin
+        except UnicodeDecodeError:  # the key of the previous seal, during or after an unfinished `rotate-root`
+            pin = opening.pin
         if not pin:
             raise SealedError(f"the root key is in the token {self._token}; enter its PIN with `sixfold kms unseal`")
         self._pin = pin
@@ -115,6 +129,12 @@ class TokenSeal(Seal):
         return SealStatus(kind=self.kind, sealed=self._pin is None, waits_for=self.waits_for)
 
     def _ask(self, what: str, **data: bytes) -> bytes:
+        login = hashlib.sha256(msgspec.json.encode([self.facts(), self.held()])).digest()
+        if login in _WRONG_PINS:
+            raise RootKeyError(
+                f"token {self._token}: the PIN is wrong, and this process does not try it again; "
+                "enter the current PIN with `sixfold kms unseal`"
+            )
         request: dict[str, Any] = {
             "do": what,
             "module": os.environ.get(MODULE, self._module),
@@ -129,15 +149,18 @@ class TokenSeal(Seal):
                 command, input=msgspec.json.encode(request), capture_output=True, timeout=ANSWER_S_MAX, check=False
             )
         except subprocess.TimeoutExpired as error:
-            raise RootKeyError(
+            raise TokenUnavailableError(
                 f"the token {self._token} did not respond within {ANSWER_S_MAX:.0f} s; check its connection"
             ) from error
         try:
             answer = msgspec.json.decode(done.stdout, type=dict[str, str])
         except msgspec.MsgspecError as error:
-            raise RootKeyError(
+            raise TokenUnavailableError(
                 f"the PKCS#11 module {request['module']} crashed (exit code {done.returncode}); see its own log"
             ) from error
+        if answer.get("wrong") == "pin":
+            _WRONG_PINS.add(login)
+            raise RootKeyError(f"token {self._token}: {answer['problem']}")
         if problem := answer.get("problem"):
-            raise RootKeyError(f"token {self._token}: {problem}")
+            raise TokenUnavailableError(f"token {self._token}: {problem}")
         return base64.b64decode(answer.get("data", ""))

@@ -18,7 +18,7 @@ def answer(request: Mapping[str, str]) -> dict[str, str]:
     """Performs one operation on a key in a PKCS#11 token: generates, finds, uses or destroys the key.
 
     The entry "do" of `request` names the operation. Returns `{"data": result in base64}`, or `{"problem": message}`
-    after an error.
+    after an error. If the error is a wrong PIN, the result also has the entry "wrong".
     """
     try:
         import pkcs11  # optional dependency (extra `hsm`)
@@ -32,9 +32,10 @@ def answer(request: Mapping[str, str]) -> dict[str, str]:
         return {"problem": "there is no such token; list the tokens with `pkcs11-tool --list-slots`"}
     except pkcs11.exceptions.NoSuchKey:
         return {"problem": f"it has no key with the id {request['key']}; restore the token from its backup"}
-    except pkcs11.exceptions.PinIncorrect:
+    except (pkcs11.exceptions.PinIncorrect, pkcs11.exceptions.PinInvalid, pkcs11.exceptions.PinLenRange):
         return {
-            "problem": "the PIN is wrong. It was tried only once, because tokens lock themselves after a few attempts"
+            "problem": "the PIN is wrong. It was tried only once, because tokens lock themselves after a few attempts",
+            "wrong": "pin",
         }
     except pkcs11.exceptions.PinLocked:
         return {"problem": "its PIN is locked; its security officer can set a new one"}
