@@ -18,11 +18,12 @@ from types import TracebackType
 from typing import Any, Self
 
 import msgspec
+import structlog
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.bus.base import LATEST, Bus, Consumer, TopicPartition
+from sixfold.bus.base import LATEST, Bus, BusError, Consumer, TopicPartition
 from sixfold.publisher import Publisher
 from sixfold_events import DecodeError
 from sixfold_events.type_registry import TypeRegistry
@@ -39,6 +40,8 @@ from sixfold_functions.root_key.vault import Vault, open_vault
 RESULTS = "kms.replies"
 UNPROVEN_WAIT_S = 1.0
 """How long to wait for a signed reply after an unsigned error, which anybody could have written."""
+RETRY_S = 0.5
+"""How long to wait after an error of the bus, before the replies are read again."""
 
 
 class KmsError(errors.SixfoldError):
@@ -64,6 +67,8 @@ class KeyRequestClient:
         self._publisher = Publisher(bus, source="/kms/client", clock=clock)
         self._registry = TypeRegistry([KeyReplied])
         self._waiting: dict[bytes, asyncio.Queue[KeyReplied]] = {}
+        self._positions: dict[TopicPartition, int] = {}
+        self._consumer_exits = contextlib.AsyncExitStack()
         self._exits = contextlib.AsyncExitStack()
 
     async def __aenter__(self) -> Self:
@@ -71,10 +76,8 @@ class KeyRequestClient:
         if spec is None:
             raise errors.UsageError(f"there is no topic {RESULTS}; start the system with `sixfold up` first")
         partitions = [TopicPartition(RESULTS, number) for number in range(spec.partitions)]
-        consumer = await self._exits.enter_async_context(self._bus.assign(partitions, start=LATEST))
-        for partition in partitions:
-            await consumer.seek(partition, (await self._bus.offsets(partition)).end)
-        reading = asyncio.create_task(self._read(consumer), name="kms.client")
+        self._exits.push_async_callback(self._consumer_exits.aclose)
+        reading = asyncio.create_task(self._read(await self._open(partitions), partitions), name="kms.client")
         self._exits.push_async_callback(_stop, reading)
         return self
 
@@ -118,10 +121,32 @@ class KeyRequestClient:
             f"{request.operation}: no reply within {self._timeout_s:g} s; check with `sixfold status` that `kms.serve` is running"
         )
 
-    async def _read(self, consumer: Consumer) -> None:
+    async def _open(self, partitions: list[TopicPartition]) -> Consumer:
+        """Replaces the consumer of the replies. It continues after the last reply that was read, or else at the end."""
+        await self._consumer_exits.aclose()
+        consumer = await self._consumer_exits.enter_async_context(self._bus.assign(partitions, start=LATEST))
+        for partition in partitions:
+            offsets = await self._bus.offsets(partition)
+            position = self._positions.setdefault(partition, offsets.end)
+            await consumer.seek(partition, min(max(position, offsets.start), offsets.end))
+        return consumer
+
+    async def _read(self, consumer: Consumer | None, partitions: list[TopicPartition]) -> None:
         while True:
-            for records in (await consumer.fetch(wait_s=5.0)).values():
+            try:
+                if consumer is None:
+                    consumer = await self._open(partitions)
+                fetched = await consumer.fetch(wait_s=5.0)
+            except BusError as error:
+                structlog.get_logger().warning(
+                    "bus unavailable; reading replies of KMS will be retried", action="kms.replies", reason=str(error)
+                )
+                consumer = None
+                await self._clock.sleep(RETRY_S)
+                continue
+            for partition, records in fetched.items():
                 for record in records:
+                    self._positions[partition] = record.offset + 1
                     answers = self._waiting.get(record.key or b"")
                     if answers is not None:
                         with contextlib.suppress(DecodeError):
@@ -215,8 +240,8 @@ class KmsClient:
     async def create_key(self, *, alias: str = "", description: str = "") -> str:
         """Creates a key, with an alias if `alias` is given. Returns the key's ARN. Raises KmsError or NoAnswerError.
 
-        As in AWS KMS, the key and the alias are created by two operations. If KMS rejects the second, the new key
-        exists without an alias, and the message of the KmsError contains the key's ARN.
+        As in AWS KMS, the key and the alias are created by two operations. If the second fails, the new key
+        exists anyway, and the error's message contains the key's ARN.
         """
         arn = (await self._ask(self._signed("CreateKey", {"Description": description}))).key_id
         if not alias:
@@ -225,6 +250,8 @@ class KmsClient:
             return await self.create_alias(alias, arn)
         except KmsError as error:
             raise KmsError(error.code, f"{error.message}; the new key {arn} has no alias") from error
+        except NoAnswerError as error:
+            raise NoAnswerError(f"{error}; the new key {arn} may have no alias") from error
 
     async def create_alias(self, alias: str, key_id: str) -> str:
         """Creates an alias for a key. Returns the key's ARN. Raises KmsError or NoAnswerError."""

@@ -74,7 +74,6 @@ class KeyEngine:
 
     def __init__(self, process: Process, vault: Vault, directory: identity.OpenDirectory) -> None:
         self.ring = KeyStore()
-        self._loader = asymmetric.Loader()
         self._settled = DecisionCache()
         self._callers: dict[tuple[int, str, str, bool], tuple[identity.Session, Caller]] = {}
         self._vault = vault
@@ -188,15 +187,17 @@ class KeyEngine:
     ) -> Outcome:
         """Performs an authenticated request. Raises KmsApiError.
 
-        `recent` has changes by earlier requests that may not be in the topic `kms.keys` yet.
+        `recent` has changes by earlier requests that may not be in the topic `kms.keys` yet. Their commit can still
+        fail, so they must not get into this process's keys or cached decisions.
         """
         if signed_requests.changes(request.operation):  # a new epoch may have started since the last check
             self._vault.look()
 
         def decide(slowly: Slowly) -> Outcome:
-            for change in recent:
-                self.ring.apply(change)
-            return signed_requests.perform(request, parameters, caller, self._service(slowly))
+            service = self._service(slowly)
+            if recent:
+                service = service._replace(ring=self.ring.after(recent), settled=None)
+            return signed_requests.perform(request, parameters, caller, service)
 
         return await self._run_with_latest_data(decide)
 
@@ -250,7 +251,7 @@ class KeyEngine:
             domain=domain,
             entropy=os.urandom,
             now_ms=clocks.now_ms(self._clock),
-            loader=self._loader,
+            loader=asymmetric.Loader(loaded=domain.private_keys),
             generate=lambda spec: _generated(spec, slowly),
             checked=lambda private: slowly(lambda: asymmetric.checked(private)),
             identify=self._directory.directory.principal_id,

@@ -33,6 +33,8 @@ ANSWER_S = 10.0
 SESSION_S = 3600
 RENEWED_S = 300
 """A session is replaced this long before it expires."""
+RENEWAL_RETRY_S = 30
+"""If the gateway is unreachable, the old session is used for this long before the next attempt."""
 _AWAY = (
     "KMSInternalException",
     "ThrottlingException",
@@ -79,7 +81,7 @@ class RoleKeys:
         self._settings = settings
         self.cache = data_key_cache.DataKeyCache(clock=process.clock, limits=limits)
         self._client: KmsClient | None = None
-        self._ends_s = 0.0
+        self._ends_s = self._renews_s = 0.0
         self._exits = contextlib.AsyncExitStack()
         self._opening = asyncio.Lock()
 
@@ -99,9 +101,16 @@ class RoleKeys:
 
     async def _keys(self) -> KmsClient:
         async with self._opening:
-            if self._client is None or self._process.clock.now() > self._ends_s - RENEWED_S:
-                session = await self._session()
-                self._ends_s = session.expires_at_s
+            if self._client is None or self._process.clock.now() > self._renews_s:
+                try:
+                    session = await self._session()
+                except (encryption.KeyServiceUnavailableError, httpx.TransportError):
+                    now_s = self._process.clock.now()
+                    if self._client is None or now_s >= self._ends_s:
+                        raise
+                    self._renews_s = min(now_s + RENEWAL_RETRY_S, self._ends_s)
+                    return self._client
+                self._ends_s, self._renews_s = session.expires_at_s, session.expires_at_s - RENEWED_S
                 if self._client is None:
                     made = KmsClient(
                         self._process.require_bus(), session, clock=self._process.clock, timeout_s=ANSWER_S

@@ -202,11 +202,11 @@ async def serve(request: KeyRequested, ctx: Context) -> None:
         sealed = signed_requests.sealed(request, outcome)
     except KmsApiError as refused:
         error = (refused.code, refused.message)
-        _audit(ctx, _record(request, parameters or _readable(request), caller, ctx, error=error))
+        _audit(ctx, _record(request, parameters or _readable(request), authenticated, caller, ctx, error=error))
         if refused.code != REPLAYED:
             ctx.emit(_answer(request, authenticated, ctx, error_code=refused.code, error_message=refused.message))
         return
-    _audit(ctx, _record(request, parameters, caller, ctx, key_arn=outcome.arn))
+    _audit(ctx, _record(request, parameters, authenticated, caller, ctx, key_arn=outcome.arn))
     ctx.emit(*outcome.changes)
     ctx.emit(
         _answer(
@@ -286,15 +286,22 @@ def _readable(request: KeyRequested) -> Mapping[str, Any]:
 def _record(
     request: KeyRequested,
     parameters: Mapping[str, Any],
+    authenticated: AuthenticatedSession | None,
     caller: Caller | None,
     ctx: Context,
     *,
     key_arn: str = "",
     error: tuple[str, str] | None = None,
 ) -> dict[str, Any]:
-    now_ms = clocks.now_ms(ctx.clock)
     return records.of_request(
-        request, parameters, caller, event_id=_event_id(ctx), time_ms=now_ms, key_arn=key_arn, error=error
+        request,
+        parameters,
+        caller,
+        event_id=_event_id(ctx),
+        time_ms=clocks.now_ms(ctx.clock),
+        source_ip=authenticated.session.source_ip if authenticated and caller else "",
+        key_arn=key_arn,
+        error=error,
     )
 
 

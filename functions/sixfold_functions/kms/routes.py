@@ -158,9 +158,10 @@ class KeyService:
         return aws_json.outcome(call.operation, answer.result)
 
     async def _ask(self, request: KeyRequested, authenticated: AuthenticatedSession, engine: KeyEngine) -> KeyReplied:
-        """Sends `request` to the function `kms.serve`, and returns the reply. Raises KmsError or KmsApiError.
+        """Sends `request` to the function `kms.serve`, and returns the reply.
 
-        Before returning, updates this process's view of the KMS keys with the changes that the request made.
+        Before returning, updates this process's view of the KMS keys with the changes that the request made. Raises
+        KmsError, KmsApiError or NoAnswerError.
         """
         asker = await self._listening()
         answer = await asker.ask(engine.signed(request, authenticated), authenticated.secret)

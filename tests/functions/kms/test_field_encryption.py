@@ -8,9 +8,11 @@ import functools
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Annotated, Any
+from unittest import mock
 
+import httpx
 import pytest
-from tests.functions.kms.local_system import System, everything, running_system, working
+from tests.functions.kms.local_system import ShiftedClock, System, everything, running_system, working
 from tests.runtime.cli.commands import Sixfold
 from tests.support import buses
 from tests.support.waiting import eventually
@@ -18,11 +20,13 @@ from tests.support.waiting import eventually
 from sixfold import App, BatchContext, Context, Event, Field, Publisher, encryption, function
 from sixfold.bus.base import Record
 from sixfold.cli import base
+from sixfold.errors import DeclarationError
 from sixfold.files import system_file
 from sixfold.function import Batch
 from sixfold.process import Process
+from sixfold.testing.harness import LocalKeys
 from sixfold.worker import runner
-from sixfold_events import EncryptedValue
+from sixfold_events import DecodeError, EncryptedValue
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.kms import AuditRecordAppended
 from sixfold_functions.kms import field_encryption
@@ -167,6 +171,21 @@ async def test_a_key_service_that_is_away_parks_nothing(system: System, tmp_path
     await cashier.resources.close()
 
 
+async def test_a_wrong_value_is_not_encrypted_and_a_missing_one_is_not_read() -> None:
+    encryptor = encryption.FieldEncryptor(LocalKeys())
+    with pytest.raises(DecodeError, match=r"^field card: expected a value of its declared type, found another$"):
+        await encryptor.encrypt(OrderPlaced(order_id="1", card=4111))  # type: ignore[arg-type]
+    with pytest.raises(encryption.FieldUnreadableError, match="card: found no value"):
+        await encryptor.decrypt(encryption.blank(OrderPlaced(order_id="1", card=CARD)))
+
+
+def test_a_filter_on_an_encrypted_field_is_refused() -> None:
+    assert encryption.is_sealing(dataclasses.replace(charge, filter=({"value": {"order_id": ["1"]}},)))
+    pattern = {"value": {"$or": [{"order_id": ["1"]}, {"card": [CARD]}]}}
+    with pytest.raises(DeclarationError, match="cannot read the encrypted field card"):
+        encryption.is_sealing(dataclasses.replace(charge, filter=(pattern,)))
+
+
 EXAMPLE = str(Path(__file__).parents[3] / "examples" / "08-encrypted-fields" / "payments.py")
 CARD_PREFIX = "4111 1111 1111 "
 
@@ -220,3 +239,15 @@ async def test_whoever_publishes_seals_and_a_replay_comes_to_the_same(tmp_path: 
         await typed("record", "take-payment", "--out", str(recording))
         assert "5 records replayed, 5 compared: no difference" in await typed("replay", str(recording), "take-payment")
         assert CARD_PREFIX not in recording.read_text()
+
+
+async def test_a_session_is_used_to_its_end_while_the_gateway_is_away(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock, away = ShiftedClock(), httpx.ConnectError("away")
+    keys = field_encryption.RoleKeys(mock.Mock(clock=clock), field_encryption.Settings())
+    session = mock.Mock(expires_at_s=clock.now() + 200)
+    monkeypatch.setattr(keys, "_session", mock.AsyncMock(side_effect=[session, away, away]))
+    monkeypatch.setattr(field_encryption, "KmsClient", mock.MagicMock())
+    assert await keys._keys() is await keys._keys()
+    clock.ahead_s = 201
+    with pytest.raises(httpx.ConnectError):
+        await keys._keys()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
@@ -16,11 +17,14 @@ from tests.support.waiting import eventually
 
 from sixfold import errors
 from sixfold.bus import partitioner
+from sixfold.bus.base import BusUnavailableError
 from sixfold.publisher import Publisher, record_of
-from sixfold_events.types.kms import KeyReplied, KeyRequested
+from sixfold_events.types.kms import AliasChanged, KeyReplied, KeyRequested
 from sixfold_functions.iam.client import Credentials
-from sixfold_functions.kms import signed_requests, topics
-from sixfold_functions.kms.client import KmsClient, KmsError, NoAnswerError
+from sixfold_functions.kms import routes, signed_requests, topics
+from sixfold_functions.kms.client import KmsClient, KmsError, NoAnswerError, open_vault
+from sixfold_functions.kms.crypto import asymmetric
+from sixfold_functions.kms.engine import open_engine
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 CONTEXT = {"topic": "payments"}
@@ -163,6 +167,49 @@ async def test_an_alias_is_given_once_also_to_keys_that_are_made_at_the_same_tim
         assert (await client.generate_data_key("alias/third")).key_id == arn
     record = await system.audited("CreateKey")
     assert record["userIdentity"]["type"] == "Root"
+
+
+async def test_a_new_key_is_named_if_its_alias_gets_no_reply(system: System) -> None:
+    async with system.client(await system.operator()) as client:
+        with (
+            mock.patch.object(client, "create_alias", side_effect=NoAnswerError("no reply")),
+            pytest.raises(NoAnswerError, match="the new key arn:aws:kms:"),
+        ):
+            await client.create_key(alias="alias/late")
+
+
+async def test_a_reply_from_the_time_of_a_bus_error_arrives(system: System, monkeypatch: pytest.MonkeyPatch) -> None:
+    found = await system.assume("payments", team="risk")
+    bus, broken = mock.Mock(wraps=system.bus), mock.AsyncMock()
+
+    async def fail(**_: Any) -> None:
+        [request] = await eventually(lambda: asked(system, found), "a request") or []
+        await eventually(lambda: answers(system, request), "its reply")
+        raise BusUnavailableError("the connection is lost")
+
+    broken.__aenter__.return_value.fetch = fail
+    bus.assign.side_effect = [broken, mock.DEFAULT]
+    monkeypatch.setattr("sixfold_functions.kms.client.RETRY_S", 0, raising=False)
+    async with KmsClient(bus, found, clock=system.clock) as client:
+        assert await client.generate_data_key("alias/payments", CONTEXT)
+
+
+async def test_a_change_that_is_not_committed_is_seen_only_by_later_requests_of_its_partition(system: System) -> None:
+    engine = await system.process.resources.get(open_engine)
+    key_id = (await system.key("alias/committed")).rpartition("/")[2]
+    alias = AliasChanged(entry="alias/dropped", alias="alias/dropped", key_id=key_id, changed_at_ms=0, created_at_ms=0)
+    request, caller = routes.request_of("1", "DeleteAlias"), engine.caller_of(engine.operator("test"))
+    assert (await engine.perform(request, {"AliasName": alias.alias}, caller, [alias])).changes
+    assert alias.alias not in engine.ring.of("local").aliases
+
+
+async def test_loaded_private_keys_are_forgotten_with_the_domain_keys(system: System) -> None:
+    engine = await system.process.resources.get(open_engine)
+    private = asymmetric.generate("ECC_NIST_P256")
+    loaded = engine._service(id).loader.load(private)
+    assert engine._service(id).loader.load(private) is loaded
+    (await system.process.resources.get(open_vault)).refresh()
+    assert engine._service(id).loader.load(private) is not loaded
 
 
 async def test_a_call_without_a_key_service_ends_with_an_error_that_says_what_to_do(tmp_path: Path) -> None:

@@ -30,7 +30,7 @@ async def test_every_call_is_in_the_trail_without_what_it_was_about(system: Syst
     assert record["userIdentity"]["arn"] == "arn:aws:iam::000000000000:root"
     assert record["requestParameters"]["encryptionContext"] == CONTEXT
     assert "Boto3" in record["userAgent"]
-    await system.audited("CreateKey")
+    assert (await system.audited("CreateKey"))["sourceIPAddress"] == "127.0.0.1"
     await system.audited("Decrypt", "InvalidCiphertextException")
     stored = [each for topic in ("kms.audit", "kms.calls", "kms.keys") for each in await system.records(topic)]
     everything = b"".join(each.value or b"" for each in stored)

@@ -88,7 +88,7 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
     """Managed policies that are used as session policies."""
     source_identity: str = ""
     source_ip: str = ""
-    """Source address of the current call. Not included in tokens."""
+    """Source address of the current call. Only the token of a request that the gateway forwards to KMS has it."""
     region: str = ""
     """Region of the current call; empty if it has none."""
     by_tls: bool = False

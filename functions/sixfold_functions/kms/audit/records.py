@@ -42,6 +42,7 @@ def of_request(
     *,
     event_id: str,
     time_ms: int,
+    source_ip: str = "",
     key_arn: str = "",
     error: tuple[str, str] | None = None,
 ) -> dict[str, Any]:
@@ -49,7 +50,7 @@ def of_request(
 
     `caller` is None if the session is invalid. `error` is (code, message).
     """
-    origin = Origin(event_id, request.request_id[:TEXT_CHARS_MAX], time_ms, request.region[:TEXT_CHARS_MAX])
+    origin = Origin(event_id, request.request_id[:TEXT_CHARS_MAX], time_ms, request.region[:TEXT_CHARS_MAX], source_ip)
     record = of_call(request.operation, parameters, caller, origin, key_arn=key_arn, error=error)
     if caller is None:
         record["userIdentity"] = {"type": "Unknown", "accessKeyId": request.access_key_id[:TEXT_CHARS_MAX]}

@@ -105,8 +105,9 @@ def public_of(private: bytes) -> bytes:
 class Loader:
     """Cache of loaded private keys. The least recently used are removed first."""
 
-    def __init__(self, loaded_max: int = LOADED_MAX) -> None:
-        self._loaded: OrderedDict[bytes, Any] = OrderedDict()
+    def __init__(self, loaded_max: int = LOADED_MAX, loaded: OrderedDict[bytes, Any] | None = None) -> None:
+        """Creates a cache. It keeps its keys in `loaded`, if that is given."""
+        self._loaded: OrderedDict[bytes, Any] = OrderedDict() if loaded is None else loaded
         self._loaded_max = loaded_max
 
     def load(self, private: bytes) -> Any:
