@@ -1,7 +1,7 @@
 """Stores the secret that an operator has entered to unseal the system, in memory.
 
 Several processes need the root key, and none of them can prompt for a secret. It is therefore stored in a file with
-mode 0600 on a memory file system (`$XDG_RUNTIME_DIR`, or else `/dev/shm`), until a reboot or `sixfold kms seal`.
+mode 0600 on a memory file system (`/dev/shm`, or else `$XDG_RUNTIME_DIR`), until a reboot or `sixfold kms seal`.
 Folders on a disk are rejected. Only the user of these processes can read the file.
 
 The file `kms/sealed` in the data folder means that an operator has sealed the system. Nothing can then open the root
@@ -18,7 +18,8 @@ from sixfold.files import private_files
 from sixfold_functions.root_key.seals.seal import RootKeyError, root_key_errors
 
 MEMORY = frozenset({"tmpfs", "ramfs"})
-
+SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 (a 0700 folder of the user's in it)
+"""The preferred place. `$XDG_RUNTIME_DIR` differs between a login and a service of the same user."""
 
 SHARES = ".shares"
 """Suffix of the file with the shares that were entered while more are needed."""
@@ -34,9 +35,16 @@ def path_of(data_dir: Path, name: str = "") -> Path:
 
     `name` is a suffix of the file name, for storing a second secret.
     """
-    base = Path(os.environ.get("XDG_RUNTIME_DIR") or "/dev/shm")  # noqa: S108 (a 0700 folder of the user's in it)
+    return _paths(data_dir, name)[0]
+
+
+def _paths(data_dir: Path, name: str) -> list[Path]:
+    """Returns the places of the secret. The first is written; an earlier release may have written the second."""
+    bases = [Path(runtime)] if (runtime := os.environ.get("XDG_RUNTIME_DIR")) else []
+    if not bases or (os.access(SHARED_MEMORY, os.W_OK) and _file_system(SHARED_MEMORY) in MEMORY):
+        bases.insert(0, SHARED_MEMORY)
     folder = hashlib.sha256(os.fsencode(data_dir.resolve())).hexdigest()[:24]
-    return base / f"sixfold-{os.geteuid()}" / f"kms-{folder}{name}"
+    return [base / f"sixfold-{os.geteuid()}" / f"kms-{folder}{name}" for base in bases]
 
 
 def put(data_dir: Path, held: bytes, name: str = "") -> None:
@@ -44,7 +52,14 @@ def put(data_dir: Path, held: bytes, name: str = "") -> None:
 
     `held` is the secret. Raises RootKeyError if the file's folder is on a disk.
     """
-    path = path_of(data_dir, name)
+    make_folder(data_dir)
+    with root_key_errors():
+        private_files.replace(path_of(data_dir, name), held, wipe=True)
+
+
+def make_folder(data_dir: Path) -> None:
+    """Creates the folder for the secret. Raises RootKeyError if it is on a disk, or if others can access it."""
+    path = path_of(data_dir)
     kind = _file_system(path.parent.parent)
     if kind not in MEMORY:
         raise RootKeyError(
@@ -55,8 +70,6 @@ def put(data_dir: Path, held: bytes, name: str = "") -> None:
     except OSError as error:
         raise RootKeyError(f"cannot create {path.parent}: {error.strerror}") from error
     _check_folder(path.parent)
-    with root_key_errors():
-        private_files.replace(path, held, wipe=True)
 
 
 def held(data_dir: Path, name: str = "") -> bytes:
@@ -64,10 +77,10 @@ def held(data_dir: Path, name: str = "") -> bytes:
 
     Raises RootKeyError if other users could have read or written the file.
     """
-    path = path_of(data_dir, name)
+    path = next(filter(os.path.exists, _paths(data_dir, name)), None)
+    if path is None:
+        return b""
     try:
-        if not path.exists():
-            return b""
         _check_folder(path.parent)
         with root_key_errors():
             private_files.check(path)
@@ -78,8 +91,7 @@ def held(data_dir: Path, name: str = "") -> bytes:
 
 def drop(data_dir: Path, name: str = "") -> None:
     """Overwrites and deletes the secret that `sixfold kms unseal` has stored in memory."""
-    path = path_of(data_dir, name)
-    if path.exists():
+    for path in filter(os.path.exists, _paths(data_dir, name)):
         with root_key_errors():
             private_files.replace(path, b"", wipe=True)
         path.unlink(missing_ok=True)
@@ -95,14 +107,14 @@ def _check_folder(folder: Path) -> None:
 
 def _file_system(folder: Path) -> str:
     """Returns the type of the file system of a folder. Source: proc_pid_mountinfo(5)."""
-    found, length = "an unknown file system", -1
+    found, length, folder = "an unknown file system", -1, folder.resolve()
     try:
-        lines = Path("/proc/self/mountinfo").read_text().splitlines()
+        lines = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
     except OSError:
         return found
     for line in lines:
         fields, _, kind = line.partition(" - ")
         point = fields.split(" ")[4]
-        if folder.resolve().is_relative_to(point) and len(point) >= length:
+        if folder.is_relative_to(point) and len(point) >= length:
             found, length = kind.split(" ")[0], len(point)
     return found

@@ -27,6 +27,8 @@ from sixfold.bus.base import TopicPartition
 from sixfold.errors import SixfoldError
 from sixfold.files import system_file
 from sixfold_functions.iam.client import Credentials, operator_credentials
+from sixfold_functions.kms.audit import cli as audit_cli
+from sixfold_functions.kms.audit import entries
 from sixfold_functions.kms.client import KmsError, open_vault
 from sixfold_functions.root_key import root_key, unseal_secrets
 from sixfold_functions.root_key.seals.passphrase import PassphraseSeal
@@ -164,6 +166,35 @@ def test_three_people_open_a_root_key_with_shares_one_after_the_other(sixfold: S
     unseal_secrets.drop(data_dir)
 
 
+def test_a_rotation_keeps_the_settings_that_are_not_given_and_takes_the_others(
+    sixfold: Sixfold, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root_key.create(sixfold.data_dir)
+    rotate = "kms", "rotate-root", "--shares-dir", str(tmp_path / "shares")
+    for more, numbers in ((["--seal", "shares", "--needed", "4"], "4 5"), (["--total", "6"], "4 6"), ([], "4 6")):
+        sixfold.json(*rotate, *more)
+        assert "{needed} {total}".format_map(root_key.load(sixfold.data_dir).seal.facts()) == numbers
+    monkeypatch.setenv(root_key.CREDENTIALS, str(tmp_path))
+    for name in "ab":
+        secret(tmp_path, name, name * 31)
+        sixfold.json(*rotate, "--seal", "systemd-credential", "--credential", name)
+        assert root_key.load(sixfold.data_dir).seal.facts() == {"name": name}
+
+
+def test_a_rotation_changes_nothing_if_its_secret_cannot_be_kept(
+    sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = root_key.create(sixfold.data_dir).read_bytes()
+    monkeypatch.setattr(unseal_secrets, "MEMORY", frozenset())
+    assert "memory file system" in sixfold.run("kms", "rotate-root", "--seal", "shares").stderr
+    assert root_key.path_of(sixfold.data_dir).read_bytes() == before
+
+
+def test_a_caller_cannot_add_lines_to_the_tail_of_the_trail(capsys: pytest.CaptureFixture[str]) -> None:
+    audit_cli._print_entry(entries.entry("chain", {"eventName": "one\ntwo", "eventID": "1"}), as_json=False)
+    assert "one\\ntwo" in capsys.readouterr().out
+
+
 def test_the_root_key_moves_into_a_token_and_out_of_it(sixfold: Sixfold, tmp_path: Path, softhsm: Path) -> None:
     """The keyset is the same, keys that are left are destroyed."""
     pin = secret(tmp_path, "pin", PIN)
@@ -289,7 +320,10 @@ def test_what_unseals_is_kept_in_memory_only(tmp_path: Path, monkeypatch: pytest
     with pytest.raises(root_key.RootKeyError, match="expected a memory file system"):
         unseal_secrets.put(tmp_path, b"held")
     monkeypatch.undo()
+    monkeypatch.delenv("XDG_RUNTIME_DIR", raising=False)
     unseal_secrets.put(tmp_path, b"held")
+    monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
+    assert unseal_secrets.held(tmp_path) == b"held", "a login and a service of one user see the same"
     path = unseal_secrets.path_of(tmp_path)
     assert (path.stat().st_mode & 0o777, path.parent.stat().st_mode & 0o777) == (0o600, 0o700)
     path.chmod(0o644)

@@ -208,13 +208,13 @@ def tail(
     """
 
     async def run() -> None:
-        entries: list[AuditRecordAppended] = []
+        entries = collections.deque[AuditRecordAppended](maxlen=limit)
         async with base.process(ctx) as process:
             await process.require_bus().create_topics(topics)
             follower = process.follower(LINKS, lambda event: entries.extend(links_of(event)))
             try:
                 await follower.catch_up()
-                del entries[: max(0, len(entries) - limit)]
+                entries = collections.deque(entries)  # the limit does not apply to new records
                 while True:
                     for entry in entries:
                         _print_entry(entry, as_json=as_json)
@@ -298,7 +298,7 @@ def _verify_proof(
         f"Proved: {record.get('eventName')} at {record.get('eventTime')}, event {record.get('eventID')}, is included in "
         f"a signed checkpoint with {signed.checkpoint.size} entries of {signed.chain}."
     )
-    output.show(data, as_json=as_json, render=lambda: text)
+    output.show(data, as_json=as_json, render=lambda: output.literal(text))
 
 
 def _lines(count: int, found: Checked) -> str:
@@ -319,7 +319,7 @@ def _print_entry(entry: AuditRecordAppended, *, as_json: bool) -> None:
     keys = ", ".join(str(each.get("ARN", "")) for each in record.get("resources", ()))
     outcome = f"refused: {entry.error_code}" if entry.error_code else "allowed"
     output.console.print(
-        f"{record.get('eventTime', '')}  {entry.event_name}  {outcome}  {who}  {keys}",
+        output.plain(f"{record.get('eventTime', '')}  {entry.event_name}  {outcome}  {who}  {keys}"),
         markup=False,
         highlight=False,
         soft_wrap=True,

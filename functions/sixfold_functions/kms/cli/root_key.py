@@ -44,8 +44,7 @@ SharesDirOption = Annotated[
     Path | None,
     typer.Option("--shares-dir", help="Folder for the new shares (files with mode 0600). Default: print them."),
 ]
-NeededOption = Annotated[int, typer.Option("--needed", help="Number of shares that are needed to unseal.")]
-TotalOption = Annotated[int, typer.Option("--total", help="Number of shares to create.")]
+NEEDED, TOTAL = 3, 5
 ModuleOption = Annotated[str, typer.Option("--module", help="Path of the token's PKCS#11 library.")]
 TokenOption = Annotated[str, typer.Option("--token", help="Label of the token.")]
 CredentialOption = Annotated[str, typer.Option("--credential", help="Name of the systemd credential.")]
@@ -56,8 +55,8 @@ def init(
     kind: KindOption = PassphraseSeal.kind,
     passphrase_file: PassphraseOption = None,
     key_file: Annotated[bool, typer.Option("--key-file", help="The same as --seal key-file.")] = False,
-    needed: NeededOption = 3,
-    total: TotalOption = 5,
+    needed: Annotated[int, typer.Option(help="Number of shares that are needed to unseal.")] = NEEDED,
+    total: Annotated[int, typer.Option(help="Number of shares to create.")] = TOTAL,
     shares_dir: SharesDirOption = None,
     module: ModuleOption = "",
     token: TokenOption = "",
@@ -144,7 +143,8 @@ def unseal(
 def seal(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
     """Seal the root key.
 
-    Within a second, all processes delete their keys from memory. They reject requests that need a key until `unseal`.
+    Requests that need a key are rejected at once, until `unseal`. Within two seconds, all processes delete their keys
+    from memory.
 
     Example:  sixfold kms seal
     """
@@ -168,13 +168,15 @@ def rotate_root(
     ctx: typer.Context,
     kind: Annotated[str, typer.Option("--seal", help="New kind of seal. Default: keep the current kind.")] = "",
     passphrase_file: PassphraseOption = None,
-    needed: NeededOption = 3,
-    total: TotalOption = 5,
+    needed: Annotated[
+        int | None, typer.Option(help=f"Number of shares that are needed to unseal. Default: as now, or {NEEDED}.")
+    ] = None,
+    total: Annotated[int | None, typer.Option(help=f"Number of shares to create. Default: as now, or {TOTAL}.")] = None,
     shares_dir: SharesDirOption = None,
     module: ModuleOption = "",
     token: TokenOption = "",
     pin_file: PinOption = None,
-    credential: CredentialOption = NAME,
+    credential: CredentialOption = "",
     as_json: output.JsonOption = False,
 ) -> None:
     """Replace the root key, and its seal if wanted. The system must be unsealed.
@@ -191,10 +193,18 @@ def rotate_root(
             document = root_key.load(data_dir)
             opened = root_key.opened(data_dir, document, root_key.given(data_dir))
             old = document.seal
-            if kind in ("", old.kind) and old.kind not in (PassphraseSeal.kind, SharesSeal.kind):
+            wanted = kind or old.kind
+            if wanted in ASKED:
+                unseal_secrets.make_folder(data_dir)  # a failure after the file is replaced would seal the system
+            kept = old.facts() if wanted == old.kind else {}
+            named = {"module": module, "token": token, "name": credential, "needed": needed, "total": total}
+            facts = {**kept, **{name: str(value) for name, value in named.items() if value not in ("", None)}}
+            if wanted == old.kind and wanted != PassphraseSeal.kind and facts == kept:
                 made = old.rotate(root_key.given(data_dir))
             else:
-                made = _new(kind or old.kind, passphrase_file, (needed, total), (module, token, pin_file), credential)
+                numbers = int(facts.get("needed", NEEDED)), int(facts.get("total", TOTAL))
+                in_token = facts.get("module", ""), facts.get("token", ""), pin_file
+                made = _new(wanted, passphrase_file, numbers, in_token, facts.get("name", NAME))
             _hand_out(made, shares_dir, as_json=as_json)
             now_ms = clocks.now_ms(clocks.SystemClock())
             after, clear = epochs.rotated(data_dir, opened, document.clear, now_ms, os.urandom)
