@@ -260,10 +260,7 @@ class _Decision:
         return True
 
     def _end_wait(self) -> bool:
-        """Ends the deployment's wait (for its plan, or between two phases) if the time is over. Returns True if so.
-
-        A wait between two phases does not end while the deployment is paused.
-        """
+        """Ends the wait for the plan, or between two phases unless paused, if its time is over. Returns True if so."""
         deployment = self.running
         if self.now_ms < deployment.wait_until_ms or (deployment.paused and deployment.plan):
             return False
