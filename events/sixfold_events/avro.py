@@ -60,10 +60,11 @@ class DecodeError(ValueError):
 
 def schema_of(cls: type[Event]) -> Schema:
     """The Avro record schema of an event class. The class docstring becomes its `doc`."""
-    return _record(cls, _namespace_of(cls), {})
+    return _record(cls, namespace_of(cls), {})
 
 
-def _namespace_of(cls: type[Event]) -> str:
+def namespace_of(cls: type[Event]) -> str:
+    """The Avro namespace of an event class: its type without the last word."""
     return cls.__event__.type.rpartition(".")[0] or "events"
 
 
@@ -92,10 +93,14 @@ def _without(node: Any, names: set[str]) -> Any:
 
 def _record(cls: type[Any], namespace: str, seen: dict[Any, str]) -> Schema:
     seen[cls] = f"{namespace}.{cls.__name__}"
+    infos = msgspec.structs.fields(cls)
+    # A default that differs at the second call, such as a new UUID or the time, would give each process another schema.
+    # So the schema omits it. The first call is here, so that a clock advances until the second.
+    first = {info.name: info.default_factory() for info in infos if info.default_factory is not msgspec.NODEFAULT}
     hints = typing.get_type_hints(cls, include_extras=True)
     fields: list[Schema] = []
     encrypted = encrypted_of(cls) if issubclass(cls, Event) else {}
-    for info in msgspec.structs.fields(cls):
+    for info in infos:
         if info.name in encrypted:
             inner = _type(hints[info.name], f"{cls.__name__}.{info.name}", namespace, {})
             sealed: Schema = {"name": info.encode_name, "type": {"type": "bytes", ENCRYPTED: inner}}
@@ -107,9 +112,10 @@ def _record(cls: type[Any], namespace: str, seen: dict[Any, str]) -> Schema:
             "name": info.encode_name,
             "type": _type(hints[info.name], f"{cls.__name__}.{info.name}", namespace, seen),
         }
-        if aliases := options_of(hints[info.name]).aliases:
+        if aliases := aliases_of(hints[info.name]):
             field["aliases"] = list(aliases)
-        if not info.required:
+        varies = info.name in first and _datum_of(first[info.name]) != _datum_of(_default_of(info))
+        if not info.required and not varies:
             field["default"] = _default(_default_of(info), field["type"], hints[info.name])
         fields.append(field)
     schema: Schema = {"type": "record", "name": cls.__name__, "namespace": namespace, "fields": fields}
@@ -126,6 +132,11 @@ def summary_of(cls: type[Any]) -> str:
 def options_of(hint: Any) -> Field:
     """Returns the `Field` options in the type hint `Annotated[…, Field(…)]`; the default options if it has none."""
     return next((each for each in getattr(hint, "__metadata__", ()) if isinstance(each, Field)), _NO_OPTIONS)
+
+
+def aliases_of(hint: Any) -> tuple[str, ...]:
+    """Returns the former names of a field with the type `hint`, which may be `Annotated[…] | None`."""
+    return options_of(hint).aliases or options_of(_without_none(hint)).aliases
 
 
 _NO_OPTIONS = Field()
@@ -281,7 +292,7 @@ class Codec:
 
         self.cls = cls
         named: dict[Any, str] = {}
-        self.schema = _record(cls, _namespace_of(cls), named)
+        self.schema = _record(cls, namespace_of(cls), named)
         self.id = fingerprint(self.schema)
         self.prefix = _PREFIX.pack(MAGIC, self.id)
         self._classes = {each: name for each, name in named.items() if isinstance(each, type)}
@@ -319,7 +330,7 @@ class Codec:
                     "the event by a function, or by a Publisher with keys (sixfold.encryption)"
                 )
             datum[encoded] = value.encrypted
-        self._write(buffer, self._parsed, datum)
+        self._write(buffer, self._parsed, datum, disable_tuple_notation=True)  # else a tuple names a union's branch
         return buffer.getvalue()
 
     def decode_own(self, data: bytes) -> Event:

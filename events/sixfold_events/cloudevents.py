@@ -63,11 +63,12 @@ class Structured(msgspec.Struct, kw_only=True, omit_defaults=True):
     id: str
     type: str
     source: str
-    time: str = ""
-    datacontenttype: str = "application/json"
-    correlationid: str = ""
-    causationid: str = ""
-    traceparent: str = ""
+    # In the optional attributes, null means the same as a missing attribute.
+    time: str | None = ""
+    datacontenttype: str | None = "application/json"
+    correlationid: str | None = ""
+    causationid: str | None = ""
+    traceparent: str | None = ""
     data: msgspec.Raw = msgspec.Raw(b"")
 
 
@@ -124,7 +125,7 @@ def structured_of(value: bytes, headers: Iterable[Header]) -> Structured | None:
         return None
     try:
         return msgspec.json.decode(value, type=Structured)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise DecodeError(f"not a CloudEvent in JSON format: {error}") from error
 
 
@@ -168,9 +169,9 @@ def attributes_of(headers: Iterable[Header], timestamp_ms: int = 0, value: bytes
             type=event.type,
             source=event.source,
             time_ms=timestamp_ms,
-            correlation_id=event.correlationid,
-            causation_id=event.causationid,
-            traceparent=event.traceparent,
+            correlation_id=event.correlationid or "",
+            causation_id=event.causationid or "",
+            traceparent=event.traceparent or "",
         )
     return Attributes(
         id=(found("ce_id") or b"").decode("utf-8", "replace"),

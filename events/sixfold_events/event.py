@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import enum
 import functools
 import re
 import typing
@@ -39,7 +40,8 @@ class Declaration(NamedTuple):
     """`BACKWARD` (new readers can read old events) or `FULL` (old readers can also read new ones), for all versions."""
     format: Format
     """How events are written: `avro`; `json`, an object with the event's fields; `cloudevents`, a JSON object with the
-    CloudEvents attributes and the fields in `data`; or `protobuf`. Readers recognize all of them (`type_registry.py`)."""
+    CloudEvents attributes and the fields in `data`; or `protobuf`. Readers also recognize some other formats; see
+    the table in `type_registry.py`."""
     message: Message | None = None
     """The class of the Protobuf message, which was given as `format`."""
 
@@ -138,7 +140,10 @@ class Tombstone(msgspec.Struct, frozen=True):
 
 
 def key_of(event: Event | Tombstone) -> bytes | None:
-    """The record key of `event` as UTF-8 bytes (bytes fields unchanged); None if its type declares no key."""
+    """The record key of `event` as UTF-8 bytes. Bytes are unchanged, and an Enum gives its value.
+
+    Returns None if the type declares no key, or if the key's field is None.
+    """
     if isinstance(event, Tombstone):
         return event.key.encode(errors="surrogateescape")
     field = event.__event__.key
@@ -147,7 +152,9 @@ def key_of(event: Event | Tombstone) -> bytes | None:
     value = getattr(event, field)
     if type(value) is str:
         return value.encode()
-    return value if isinstance(value, bytes) else str(value).encode()
+    if value is None or isinstance(value, bytes):
+        return value
+    return str(value.value if isinstance(type(value), enum.EnumType) else value).encode()
 
 
 # Encrypted fields. They are declared in the event type, and only principals with access to the KMS key can read them.
@@ -221,7 +228,7 @@ def encrypted_of(cls: type[Event]) -> Mapping[str, Field]:
         declared = [each for each in getattr(hint, "__metadata__", ()) if isinstance(each, Field) and each.encrypted]
         inner = typing.get_args(hint)[0] if typing.get_origin(hint) is typing.Annotated else hint
         where = f"{cls.__name__}.{name}"
-        if _declares(inner, set()):
+        if _declares(inner, "encrypted", set()):
             raise EventDefinitionError(
                 f"{where}: only top-level fields of an event can be encrypted; encrypt the whole field"
             )
@@ -231,6 +238,10 @@ def encrypted_of(cls: type[Event]) -> Mapping[str, Field]:
             raise EventDefinitionError(f"{where}: encrypted fields exist only in Avro; remove format=")
         if name == cls.__event__.key:
             raise EventDefinitionError(f"{where}: the record's key is never encrypted; choose another field as key=")
+        if _declares(hint, "aliases", set()):
+            raise EventDefinitionError(
+                f"{where}: an encrypted field and its parts cannot be renamed; keep the old name, and remove aliases="
+            )
         labels = declared[0].labels
         if len(labels) > LABELS_MAX or any(label.startswith(OWN) for label in labels):
             raise EventDefinitionError(f"{where}: expected at most {LABELS_MAX} labels, none starting with {OWN!r}")
@@ -238,13 +249,13 @@ def encrypted_of(cls: type[Event]) -> Mapping[str, Field]:
     return found
 
 
-def _declares(hint: typing.Any, seen: set[typing.Any]) -> bool:
-    """Returns whether the type `hint`, or any type nested in it, is marked with `Field(encrypted=True)`."""
-    if any(isinstance(each, Field) and each.encrypted for each in getattr(hint, "__metadata__", ())):
+def _declares(hint: typing.Any, option: Literal["encrypted", "aliases"], seen: set[typing.Any]) -> bool:
+    """Returns whether the type `hint`, or any type nested in it, has a `Field` that sets `option`."""
+    if any(isinstance(each, Field) and getattr(each, option) for each in getattr(hint, "__metadata__", ())):
         return True
-    if any(_declares(each, seen) for each in typing.get_args(hint)):
+    if any(_declares(each, option, seen) for each in typing.get_args(hint)):
         return True
     if isinstance(hint, type) and issubclass(hint, msgspec.Struct) and hint not in seen:
         seen.add(hint)
-        return any(_declares(each, seen) for each in typing.get_type_hints(hint, include_extras=True).values())
+        return any(_declares(each, option, seen) for each in typing.get_type_hints(hint, include_extras=True).values())
     return False

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from sixfold_events.avro import DecodeError, options_of
+from sixfold_events.avro import DecodeError, aliases_of
 from sixfold_events.event import Event, encrypted_of
 
 _PLACE = re.compile(r" - at `\$\.?(.*)`$")
@@ -172,7 +172,7 @@ class _Names(NamedTuple):
 def _names_of(cls: type[msgspec.Struct]) -> _Names:
     hints = typing.get_type_hints(cls, include_extras=True)
     present = dict(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))
-    former = {alias: encoded for name, encoded in present.items() for alias in options_of(hints[name]).aliases}
+    former = {alias: encoded for name, encoded in present.items() for alias in aliases_of(hints[name])}
     return _Names(former, {encoded: hints[name] for name, encoded in present.items()})
 
 

@@ -189,7 +189,7 @@ class TypeRegistry:
         if cls is not None:
             return self.decode_as(cls, value, headers)
         if (event := cloudevents.structured_of(value, headers)) is not None:
-            return msgspec.json.decode(event.data) if event.data else None
+            return json_format.parse(bytes(event.data)) if event.data else None
         if value[:1] in (b"\0", b"\1") or any(name == avro.HEADER for name, _ in headers):
             identifier, start = avro.read(value, headers)
             source = self._source(identifier)
@@ -202,8 +202,8 @@ class TypeRegistry:
             except Exception as error:  # fastavro raises many types for invalid data
                 raise DecodeError(f"the value does not fit its schema {identifier}: {error}") from error
         try:
-            return msgspec.json.decode(value)
-        except (msgspec.DecodeError, RecursionError):
+            return json_format.parse(value)
+        except json_format.JsonError:
             text = value.decode(errors="replace")
             if not text or "\ufffd" in text:
                 raise DecodeError("neither Avro, JSON nor text") from None

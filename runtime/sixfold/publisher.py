@@ -250,6 +250,7 @@ def encode(
 
 
 def size_of(record: NewRecord) -> int:
-    """Estimates the record's size in bytes, with key and headers. It is never too low if header names are ASCII."""
-    headers = sum(len(name) + len(value or b"") + _HEADER_OVERHEAD_BYTES for name, value in record.headers)
+    """Estimates the record's size in bytes, with key and headers. It is never too low."""
+    names = "".join([name for name, _ in record.headers]).encode(errors="surrogatepass")
+    headers = len(names) + sum([len(value or b"") + _HEADER_OVERHEAD_BYTES for _, value in record.headers])
     return len(record.value or b"") + len(record.key or b"") + headers + _OVERHEAD_BYTES

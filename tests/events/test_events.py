@@ -13,6 +13,7 @@ from decimal import Decimal
 from pathlib import Path
 from types import GenericAlias
 from typing import Annotated, Any, Literal
+from unittest import mock
 
 import msgspec
 import pytest
@@ -100,6 +101,27 @@ def test_a_decimal_inside_a_default_is_written_with_its_scale() -> None:
     assert json.loads(json.dumps(avro.codec(cls).schema))["fields"][0]["default"] == {"a": [{"NET": "A"}]}
 
 
+@pytest.mark.parametrize("value", [(), ("a",), ("null", "b")])
+def test_an_optional_tuple_is_read_as_it_was_written(value: tuple[str, ...]) -> None:
+    cls = odd(tuple[str, ...] | None)
+    assert avro.codec(cls).decode(avro.codec(cls).encode(cls(odd=value))) == cls(odd=value)
+
+
+def test_a_default_that_differs_each_time_is_not_in_the_schema() -> None:
+    assert "default" not in avro.schema_of(odd(uuid.UUID, msgspec.field(default_factory=uuid.uuid4)))["fields"][0]
+
+
+def test_an_alias_can_stand_inside_an_optional_type() -> None:
+    cls = odd(Annotated[str, RENAMED] | None, None)
+    assert avro.schema_of(cls)["fields"][0].get("aliases") == ["old"]
+    assert TypeRegistry([cls]).decode_as(cls, b'{"old": "a"}') == cls(odd="a")
+
+
+def test_the_key_of_an_enum_is_its_value_and_none_is_no_key() -> None:
+    cls = odd(Colour | None, key="odd")
+    assert [event.key_of(cls(odd=each)) for each in (Colour.RED, None)] == [b"red", None]
+
+
 def test_a_named_type_can_be_used_twice() -> None:
     named = Annotated[Colour, Field(name="Colour")]
     cls = odd(msgspec.defstruct("Pair", [("before", named), ("after", named)]))
@@ -113,6 +135,7 @@ def test_a_key_must_be_a_field() -> None:
 
 
 SECRET = Field(encrypted=True, labels={"purpose": "card"})
+RENAMED = Field(aliases=("old",))
 
 
 class Card(msgspec.Struct):
@@ -133,6 +156,8 @@ class Card(msgspec.Struct):
         (odd(GenericAlias(list, (Card,))), "only top-level fields of an event"),
         (odd(Annotated[str, SECRET], key="odd"), "key is never encrypted"),
         (odd(Annotated[str, Field(encrypted=True, labels={"sixfold:topic": "x"})]), "none starting"),
+        (odd(Annotated[str, Field(encrypted=True, aliases=("old",))]), "cannot be renamed"),
+        (odd(Annotated[list[Annotated[str, RENAMED]], SECRET]), "cannot be renamed"),
     ],
 )
 def test_a_field_that_avro_cannot_hold_is_refused_with_the_fix(cls: type[Event], message: str) -> None:
@@ -163,6 +188,17 @@ def test_a_value_that_is_not_an_event_is_rejected_with_a_reason(value: bytes | N
         TypeRegistry([Order]).decode_as(Order, value)
     with pytest.raises(DecodeError, match=r"unknown event type 'nope'; expected one of wire\.order"):
         TypeRegistry([Order]).decode(value, [("ce_type", b"nope")])
+
+
+def test_invalid_json_of_an_unknown_type_raises_only_decode_errors(monkeypatch: pytest.MonkeyPatch) -> None:
+    headers = [("content-type", b"application/cloudevents+json")]
+    whole = b'{"specversion": "1.0", "id": "1", "type": "t", "source": "/", "data": %b}'
+    for value, given_headers in ((whole % b"1e999", headers), (whole % b'"\xe9"', headers), (b'{"\xe9": "\xe9"}', [])):
+        with pytest.raises(DecodeError):
+            TypeRegistry().data_of(value, given_headers)
+    monkeypatch.setattr(msgspec.json, "decode", mock.Mock(side_effect=RecursionError))
+    with pytest.raises(DecodeError, match="not a CloudEvent"):
+        cloudevents.structured_of(b"{}", headers)
 
 
 def test_two_schemas_with_the_same_id_are_a_conflict() -> None:

@@ -21,7 +21,7 @@ from tests.runtime.sample_events import Bill, Order
 from tests.support import orders_pb2
 from tests.support.waiting import deliver
 
-from sixfold import Context, Event, Field, Publisher, Tombstone, function
+from sixfold import Context, Event, Field, Publisher, Tombstone, function, publisher
 from sixfold.bus import NewRecord
 from sixfold.errors import UsageError
 from sixfold.testing import Harness
@@ -92,9 +92,10 @@ async def handled(
         ([*HEADERS, JSON], TEXT),
         ([*HEADERS], TEXT),
         ([STRUCTURED], json.dumps({**ATTRIBUTES, "data": PAID}).encode()),
+        ([STRUCTURED], json.dumps({**ATTRIBUTES, "time": None, "traceparent": None, "data": PAID}).encode()),
         ([], AVRO),
     ],
-    ids=["plain", "content type", "spaces", "binary mode", "no content type", "structured", "avro"],
+    ids=["plain", "content type", "spaces", "binary mode", "no content type", "structured", "nulls", "avro"],
 )
 async def test_a_function_reads_what_other_programs_write(
     headers: list[tuple[str, bytes | None]], value: bytes
@@ -207,6 +208,11 @@ async def test_an_event_can_have_headers_of_the_users_own() -> None:
         assert (found[b"2"]["tenant"], found[b"2"]["raw"]) == (b"acme", b"\xff")
         with pytest.raises(UsageError, match="ce_type"):
             await Publisher(harness.bus, source="/test").publish(Bill(number=3), headers={"ce_type": "other"})
+
+
+def test_header_names_count_with_their_bytes() -> None:
+    sizes = [publisher.size_of(NewRecord("t", b"", headers=[(name, None)])) for name in ("ü", "ue")]
+    assert sizes[0] == sizes[1]
 
 
 class Status(enum.Enum):
