@@ -12,6 +12,7 @@ function can instead keep the field encrypted (`on_decrypt_error="keep"`).
 
 from __future__ import annotations
 
+import functools
 import os
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
@@ -20,9 +21,10 @@ import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from sixfold import capability, errors
+from sixfold import capability, errors, filters
 from sixfold_events import EncryptedValue, Event, Field
 from sixfold_events.event import encrypted_of
+from sixfold_events.json_format import EventDataError
 
 if TYPE_CHECKING:
     from sixfold.function import AnyFunction
@@ -82,7 +84,10 @@ class FieldEncryptor:
         self._keys = keys
 
     async def encrypt(self, event: E) -> E:
-        """Returns `event` with its fields encrypted. An `EncryptedValue` is not encrypted again."""
+        """Returns `event` with its fields encrypted. An `EncryptedValue` is not encrypted again.
+
+        Raises EventDataError if such a field has a value of another type than the declared one.
+        """
         changes: dict[str, EncryptedValue] = {}
         for name, field in encrypted_of(type(event)).items():
             value = getattr(event, name)
@@ -111,14 +116,21 @@ class FieldEncryptor:
 
     async def _seal(self, cls: type[Event], name: str, field: Field, value: Any) -> EncryptedValue:
         text = msgspec.json.encode(value)
+        try:
+            msgspec.json.decode(text, type=_info_of(cls, name).type)
+        except msgspec.ValidationError:
+            # The error may quote the value.
+            raise EventDataError("expected a value of its declared type, found another", field=name) from None
         key, blob = await self._keys.encrypting(field.key, field.context(cls), len(text))
         head = bytes([VERSION]) + len(blob).to_bytes(2, "big") + blob
         nonce = os.urandom(_NONCE_BYTES)
         return EncryptedValue(head + nonce + AESGCM(key).encrypt(nonce, text, _bound(cls, name, head)))
 
     async def _open(self, cls: type[Event], name: str, field: Field, data: bytes) -> Any:
-        info = next(each for each in msgspec.structs.fields(cls) if each.name == name)
+        info = _info_of(cls, name)
         if not data:  # the event was written without this field: use the type's default
+            if info.required:
+                raise _tampered(cls, name, "no value")
             return info.default_factory() if info.default_factory is not msgspec.NODEFAULT else info.default
         start = 3 + int.from_bytes(data[1:3], "big")
         if data[0] != VERSION or len(data) < start + _NONCE_BYTES + _TAG_BYTES:
@@ -183,8 +195,15 @@ def key_topics() -> tuple[str, str] | None:
 def is_sealing(function: AnyFunction) -> bool:
     """Whether an event that `function` emits or replies with can have encrypted fields.
 
-    Raises DeclarationError if the function is `cpu_bound` and consumes or publishes such events.
+    Raises DeclarationError if the function is `cpu_bound` and consumes or publishes such events, or if its filter tests
+    an encrypted field.
     """
+    for cls in function.on:
+        for name in encrypted_of(cls):
+            if _info_of(cls, name).encode_name in filters.event_fields(function.filter):
+                raise errors.DeclarationError(
+                    f"{function.name}: a filter cannot read the encrypted field {name}; test it in the handler"
+                )
     found = sealed_types((*function.emits, *function.replies))
     if function.cpu_bound and (found or sealed_types(function.on)):
         raise errors.DeclarationError(
@@ -224,6 +243,11 @@ async def decrypt(process: Process, function: AnyFunction, event: Event) -> Even
         return event
     sealer = await process.resources.get(open_encryptor)
     return await sealer.decrypt(event, keep=function.on_decrypt_error == "keep")
+
+
+@functools.cache
+def _info_of(cls: type[Event], name: str) -> msgspec.structs.FieldInfo:
+    return next(each for each in msgspec.structs.fields(cls) if each.name == name)
 
 
 def _bound(cls: type[Event], name: str, head: bytes) -> bytes:

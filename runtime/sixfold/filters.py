@@ -5,7 +5,7 @@ A record passes if it matches at least one of the function's patterns. Patterns 
 ============= ==========================================================================================
 field         content
 ============= ==========================================================================================
-`value`       the event's fields, decoded from Avro
+`value`       the event's fields, by their names in records
 `key`         the record's key as text
 `headers`     an object of the record's headers as text; repeated headers are arrays of values
 `attributes`  an object of the CloudEvents attributes: `id`, `type`, `source`, `time` and the extensions
@@ -13,21 +13,24 @@ field         content
 ============= ==========================================================================================
 
 A record that does not pass counts as handled. Its value is decoded only if a pattern uses it and all other fields
-match. If decoding fails, the record goes to the dead-letter topic, as without a filter.
+outside `$or` match. If decoding fails, the record goes to the dead-letter topic, as without a filter.
 """
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
+import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from decimal import Decimal
 from typing import Any
 
 import msgspec
 
 from sixfold import errors
 from sixfold.bus.base import Record
-from sixfold_events import Event
+from sixfold_events import DecodeError, Event, cloudevents, json_format
 
 # The pattern language. Patterns are compiled once into closures.
 #
@@ -248,7 +251,14 @@ class _Values:
         return bool(self._values)
 
     def __call__(self, value: Any) -> bool:
-        return isinstance(value, _SCALARS) and (isinstance(value, bool), value) in self._values
+        if isinstance(value, _SCALARS):
+            return (isinstance(value, bool), value) in self._values
+        return isinstance(value, Decimal) and (self(str(value)) or self(_float_of(value)))
+
+
+def _float_of(value: Decimal) -> float:
+    """Converts a Decimal for a comparison with a pattern, whose 0.1 is a float and so is not exactly 0.1."""
+    return math.nan if value.is_nan() else float(value)
 
 
 def _operator(each: Mapping[str, Any], place: str) -> tuple[str, Any, str]:
@@ -363,7 +373,13 @@ def _numeric(operand: Any, place: str) -> Test:
         bounds.append((_COMPARE[name], bound))
     if len(operand) == 4 and not (operand[0] in (">", ">=") and operand[2] in ("<", "<=") and operand[1] < operand[3]):
         raise _wrong(place, "a lower bound, then a higher upper bound, such as ['>', 0, '<=', 5]", operand)
-    return lambda value: _is_number(value) and all(compare(value, bound) for compare, bound in bounds)
+
+    def matches(value: Any) -> bool:
+        if _is_number(value):
+            return all(compare(value, bound) for compare, bound in bounds)
+        return isinstance(value, Decimal) and matches(_float_of(value))
+
+    return matches
 
 
 def _cidr(operand: Any, place: str) -> Test:
@@ -442,7 +458,7 @@ class Filter:
         self._tests = []
         for pattern in given:
             if isinstance(pattern, Mapping):
-                unknown = sorted(set(_names(pattern)) - set(FIELDS))
+                unknown = sorted({name for name, _ in _items(pattern)} - set(FIELDS))
                 if unknown:
                     raise PatternError(
                         f"{unknown[0]}: not a field of a record; expected one of {', '.join(FIELDS)}. "
@@ -461,14 +477,21 @@ class Filter:
         return any(test(view) for test in self._tests)
 
 
-def _names(pattern: Pattern) -> Iterator[str]:
+def event_fields(given: Sequence[Pattern]) -> set[str]:
+    """Returns the names of the event's top-level fields that the valid patterns `given` test."""
+    values = (inner for pattern in given for name, inner in _items(pattern) if name == "value")
+    return {name for inner in values if isinstance(inner, Mapping) for name, _ in _items(inner)}
+
+
+def _items(pattern: Pattern) -> Iterator[tuple[str, Any]]:
+    """Yields the fields of `pattern` with their patterns, also those in the choices of `$or`."""
     for name, inner in pattern.items():
         if name != "$or":
-            yield name
+            yield name, inner
         elif isinstance(inner, (list, tuple)):
             for each in inner:
                 if isinstance(each, Mapping):
-                    yield from _names(each)
+                    yield from _items(each)
 
 
 def _cost(name: str) -> int:
@@ -499,13 +522,13 @@ class _View(Mapping[str, Any]):
     def _make(self, name: str) -> Any:
         record = self._record
         if name == "value":
-            return msgspec.to_builtins(self._decode())
+            return msgspec.to_builtins(self._decode(), builtin_types=(Decimal,))
         if name == "headers":
             return _grouped((header, _decoded(data)) for header, data in record.headers)
         if name == "attributes":
             found = {header[3:]: _decoded(data) for header, data in record.headers if header.startswith("ce_")}
             found.update({h: _decoded(data) for h, data in record.headers if h in ("traceparent", "tracestate")})
-            return found
+            return found if "id" in found else found | _structured_attributes(record)
         if name == "key":
             return _decoded(record.key)
         plain = {
@@ -515,6 +538,15 @@ class _View(Mapping[str, Any]):
             "timestamp": record.timestamp_ms,
         }
         return plain[name]
+
+
+def _structured_attributes(record: Record) -> dict[str, Any]:
+    """Returns the attributes in the value of `record`, if that is a whole CloudEvent in JSON."""
+    with contextlib.suppress(DecodeError):
+        if record.value is not None and cloudevents.structured_of(record.value, record.headers) is not None:
+            event = json_format.parse(record.value)
+            return {name: each for name, each in event.items() if each is not None and name != "data"}
+    return {}
 
 
 def _decoded(data: bytes | None) -> str | None:
