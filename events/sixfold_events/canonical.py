@@ -58,7 +58,8 @@ def check(schema: Any) -> None:
 
     _check_shape(schema, 0)
     try:
-        fastavro.parse_schema(json.loads(json.dumps(schema)))
+        fastavro.parse_schema(json.loads(json.dumps(schema, allow_nan=False)))
+        text(schema).encode()  # fails for half a surrogate pair, and for misplaced attributes that fastavro ignores
     except Exception as error:  # fastavro raises several unrelated types for invalid schemas
         raise InvalidSchemaError(f"not an Avro schema: {str(error) or type(error).__name__}") from error
 
@@ -90,6 +91,7 @@ def _check_shape(schema: Any, depth: int) -> None:
         return
     if kind in NAMED and not isinstance(schema.get("name"), str):
         raise InvalidSchemaError(f"a type {kind} needs a name")
+    _check_aliases(schema)
     if kind in ("record", "error"):
         fields = schema.get("fields")
         if not isinstance(fields, list) or not all(isinstance(field, dict) and "type" in field for field in fields):
@@ -100,6 +102,7 @@ def _check_shape(schema: Any, depth: int) -> None:
         for field in fields:
             if not _NAME.fullmatch(field["name"]):
                 raise InvalidSchemaError(f"field {field['name']!r}: expected letters, digits and _, not a digit first")
+            _check_aliases(field)
             _check_shape(field["type"], depth + 1)
             if isinstance(field.get("default"), bool) and not _takes_bool(field["type"]):
                 raise InvalidSchemaError(
@@ -114,6 +117,12 @@ def _check_shape(schema: Any, depth: int) -> None:
         _check_shape(schema[part], depth + 1)
 
 
+def _check_aliases(named: Mapping[str, Any]) -> None:
+    aliases = named.get("aliases", [])
+    if not isinstance(aliases, list) or not all(isinstance(each, str) for each in aliases):
+        raise InvalidSchemaError(f"expected a list of names as aliases, found {json.dumps(aliases)}")
+
+
 def _branch_name(branch: Any) -> str:
     """Returns the name that must be unique among the branches of an Avro union.
 
@@ -122,7 +131,7 @@ def _branch_name(branch: Any) -> str:
     if not isinstance(branch, Mapping):
         return str(branch)
     kind = branch["type"]
-    return str(branch["name"]) if kind in NAMED else _branch_name(kind)
+    return str(branch["name"]) if isinstance(kind, str) and kind in NAMED else _branch_name(kind)
 
 
 def _takes_bool(schema: Any) -> bool:

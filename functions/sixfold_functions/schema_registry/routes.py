@@ -197,8 +197,9 @@ def endpoint(handlers: Mapping[str, Handler]) -> Callable[[Request], Awaitable[R
     """
 
     async def answer(request: Request) -> Response:
+        method = "GET" if request.method == "HEAD" else request.method  # Starlette adds HEAD to each route with GET
         try:
-            found = await handlers[request.method](ApiRequest(request, await _body(request)))
+            found = await handlers[method](ApiRequest(request, await _body(request)))
         except RefusedError as refused:
             return _json({"error_code": refused.code, "message": str(refused)}, refused.status)
         return found if isinstance(found, Response) else _json(found, 200)

@@ -175,8 +175,8 @@ def posted(body: Mapping[str, Any]) -> RegisterRequest:
     one = canonical.text(schema)
     wanted = [body.get(name) for name in ("id", "version")]
     for number in wanted:
-        if number is not None and (not isinstance(number, int) or isinstance(number, bool)):
-            raise errors.invalid_schema(f"expected numbers as id and version, found {number!r}")
+        if number is not None and (not isinstance(number, int) or isinstance(number, bool) or number > VERSION_MAX):
+            raise errors.invalid_schema(f"expected numbers up to {VERSION_MAX} as id and version, found {number!r}")
     # Confluent's clients send -1 and 0 for "none".
     schema_id, version = (number if number is not None and number > 0 else None for number in wanted)
     return RegisterRequest(schema, one, str(canonical.guid(one)), avro.fingerprint(schema), schema_id, version)
@@ -330,7 +330,7 @@ def version_of(state: State, subject: str, version: str, *, deleted: bool = Fals
         if not newest:
             raise errors.no_subject(subject)
         return newest[-1]
-    if not version.isdecimal() or not 1 <= int(version) <= VERSION_MAX:
+    if not version.isdecimal() or len(version) > 10 or not 1 <= int(version) <= VERSION_MAX:
         raise errors.invalid_version(version)
     if not found:
         raise errors.no_subject(subject)

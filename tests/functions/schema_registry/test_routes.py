@@ -106,6 +106,14 @@ async def test_lists_can_be_narrowed(registry: Served) -> None:
         assert [(each["subject"], each["version"]) for each in await registry.ask("GET", path)] == versions
 
 
+ODD = (
+    '["null", {"type": ["int"]}, {"type": ["int"]}]',
+    '{"type": "string", "items": 5}',
+    '{"type": "string", "doc": "\\ud800"}',
+    '{"type": "double", "default": 1e999}',
+    json.dumps(V1 | {"aliases": 5}),
+    json.dumps(record(ID | {"aliases": [5]})),
+)
 REFUSALS: list[tuple[str, str, Any, int, int]] = [
     ("GET", "/subjects/none/versions", None, 404, 40401),
     ("GET", "/subjects/none/versions/1", None, 404, 40401),
@@ -134,9 +142,12 @@ REFUSALS: list[tuple[str, str, Any, int, int]] = [
     ("POST", "/subjects/there/versions", posted(V1, references=[{"name": "x"}]), 422, 42201),
     ("POST", "/subjects/there/versions", posted(V1, ruleSet={"domainRules": []}), 422, 42201),
     ("POST", "/subjects/there/versions", posted(V1, id="seven"), 422, 42201),
+    ("POST", "/subjects/there/versions", posted(V1, id=2**31), 422, 42201),
+    *(("POST", "/subjects/odd/versions", {"schema": text}, 422, 42201) for text in ODD),
     ("POST", "/subjects/huge/versions", posted(V1 | {"doc": "x" * 1_200_000}), 422, 42201),
     ("GET", "/subjects/there/versions/newest", None, 422, 42202),
     ("GET", "/subjects/there/versions/0", None, 422, 42202),
+    ("GET", f"/subjects/there/versions/{'1' * 5000}", None, 422, 42202),
     ("PUT", "/config", {"compatibility": "SIDEWARD"}, 422, 42203),
     ("PUT", "/config/there", {}, 422, 42203),
     ("PUT", "/mode", {"mode": "SOMETIMES"}, 422, 42204),
@@ -172,6 +183,7 @@ async def test_nothing_is_answered_without_a_credential(registry: Served) -> Non
             assert (await stranger.get(registry.url + path)).status_code == 401
         assert (await stranger.get(f"{registry.url}/subjects", auth=("anyone", registry.token))).status_code == 200
         assert (await stranger.get(f"{registry.url}/subjects", auth=("anyone", "wrong"))).status_code == 401
+        assert (await stranger.head(f"{registry.url}/subjects", auth=("anyone", registry.token))).status_code == 200
 
 
 @pytest.mark.parametrize(
