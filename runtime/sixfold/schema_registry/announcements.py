@@ -9,6 +9,7 @@ Sixfold's own events are not announced, because their schemas are installed with
 
 from __future__ import annotations
 
+import json
 import os
 import weakref
 from collections.abc import Iterable
@@ -83,7 +84,8 @@ class AnnouncedSchemas:
                 await self._view.catch_up()
             except UnknownTopicError:
                 return None
-        return canonical.parse(self._texts[name]) if name in self._texts else None
+        # Not `canonical.parse`: it refuses field names such as `order-id`, which event classes can have.
+        return json.loads(self._texts[name]) if name in self._texts else None
 
     async def close(self) -> None:
         """Stops reading schemas from the bus."""

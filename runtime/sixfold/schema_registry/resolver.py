@@ -168,12 +168,16 @@ class SchemaResolver:
             await announcements.announce(self._process.bus, classes, self._process.clock)
         if self._settings.identifier is Identifier.HEADER:
             for cls in classes:
-                guid = canonical.guid(canonical.text(avro.schema_of(cls)))
+                guid = canonical.guid(canonical.text(avro.codec(cls).schema))
                 self._process.registry.use_frame(cls, avro.by_guid(guid))
 
     async def _register(self, cls: type[Event], ask: Ask) -> None:
         message = protobuf_format.codec(cls) if cls.__event__.format == "protobuf" else None
-        schema = avro.schema_of(cls) if message is None else {"type": "record", "name": message.name}
+        if cls.__event__.format in _FOREIGN:  # only the name is needed, and Avro may have no type for a field
+            name = f"{avro.namespace_of(cls)}.{cls.__name__}" if message is None else message.name
+            schema: avro.Schema = {"type": "record", "name": name}
+        else:
+            schema = avro.schema_of(cls)
         found = await ask(cls, subject_of(self._settings.subjects, cls.__event__.topic, schema), schema)
         if found is None:
             return

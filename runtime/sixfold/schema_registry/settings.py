@@ -24,7 +24,7 @@ VARIABLES = {
     "PASSWORD": "Password of that user.",
     "PASSWORD_FILE": "File that holds that password.",
     "TOKEN": "Bearer token. It is used instead of user and password.",
-    "TOKEN_FILE": "File that holds that token.",
+    "TOKEN_FILE": "File that holds that token. It is read once, so restart the process after a change.",
     "CA_FILE": "PEM file with the certificates to trust, instead of the system's.",
     "CERTIFICATE_FILE": "PEM file with the client certificate, for mutual TLS.",
     "KEY_FILE": "PEM file with its private key, if it is not in the same file.",
@@ -87,7 +87,7 @@ class RegistrySettings:
     attempts_max: int = 4
     """Maximum attempts per request over all URLs, as in Confluent's clients (three retries)."""
     backoff_s: float = 0.2
-    """Wait before the second attempt. Doubles each time, with random variation."""
+    """Wait after every URL has failed once. Doubles with each round, with random variation."""
 
 
 def from_environment(environ: Mapping[str, str]) -> RegistrySettings:
@@ -133,9 +133,13 @@ def with_url(settings: RegistrySettings, url: str) -> RegistrySettings:
         if part == EMBEDDED:
             urls.append(part)
             continue
-        found = urllib.parse.urlsplit(part)
-        if found.scheme not in ("http", "https") or not found.hostname:
-            raise errors.UsageError(f"schema registry {part!r}: expected http://HOST:PORT, https://… or {EMBEDDED}")
+        found = _split(part)
+        if found is None:
+            # With a password, each part may be a piece of it.
+            shown, hint = ("URL", "; percent-encode the user and the password") if "@" in url else (repr(part), "")
+            raise errors.UsageError(
+                f"schema registry {shown}: expected http://HOST:PORT, https://… or {EMBEDDED}{hint}"
+            )
         if found.username:
             user = urllib.parse.unquote(found.username)
             password = urllib.parse.unquote(found.password or "")
@@ -144,6 +148,16 @@ def with_url(settings: RegistrySettings, url: str) -> RegistrySettings:
     if not urls:
         raise errors.UsageError(f"no schema registry is given; expected http://HOST:PORT, https://… or {EMBEDDED}")
     return replace(settings, urls=tuple(urls), user=user, password=password)
+
+
+def _split(url: str) -> urllib.parse.SplitResult | None:
+    """Returns the parts of an HTTP URL; None if it is invalid, or if a `/` in its password ends the host too early."""
+    try:
+        found = urllib.parse.urlsplit(url)
+        is_valid = found.scheme in ("http", "https") and found.hostname and found.port != 0
+    except ValueError:
+        return None
+    return found if is_valid and url.count("@") == found.netloc.count("@") else None
 
 
 def _secret(path: str, name: str) -> str:

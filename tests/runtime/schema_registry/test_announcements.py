@@ -114,6 +114,17 @@ async def test_a_schema_that_is_not_announced_within_an_hour_parks_its_records(o
         assert "configure its schema registry (SIXFOLD_REGISTRY_URL)" in letters[-1].error_message
 
 
+async def test_an_announced_schema_can_have_any_field_names() -> None:
+    class Towed(Event, rename="kebab"):
+        number_plate: str
+
+    async with Harness(events=[Towed]) as harness:
+        await announcements.announce(harness.bus, [Towed], harness.clock)
+        schemas = announcements.AnnouncedSchemas(harness.bus, harness.clock)
+        assert await schemas.find(avro.codec(Towed).id) == avro.schema_of(Towed)
+        await schemas.close()
+
+
 async def announced(bus: Bus) -> set[str]:
     values = await records.contents(bus, topics.SCHEMAS.name)
     events = (avro.codec(SchemaAnnounced).decode(value or b"") for value in values)

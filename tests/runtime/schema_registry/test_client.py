@@ -170,6 +170,7 @@ def test_the_environment_selects_the_registry(tmp_path: Path) -> None:
     [
         ({"URL": "ftp://a"}, "expected http://HOST:PORT"),
         ({"URL": "http://"}, "expected http://HOST:PORT"),
+        *(({"URL": url}, "registry URL: .*percent-encode") for url in ("http://k:a/b@h", "http://k:1/b@h", "k:a@h")),
         ({"URL": " , "}, "no schema registry is given"),
         ({"AUTO_REGISTER": "maybe"}, "expected true or false"),
         ({"SUBJECTS": "type"}, "topic, record, topic-record"),

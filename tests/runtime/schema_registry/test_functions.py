@@ -238,7 +238,7 @@ class Cancelled(Event, topic="shop", format=orders_pb2.OrderPlaced):
 
 
 class Shipped(Event, topic="shop", format="json-schema"):
-    order_id: str
+    order_id: Any  # Avro has no type for it
 
 
 @pytest.mark.parametrize("identifier", ["prefix", "header"])
