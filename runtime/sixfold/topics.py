@@ -91,6 +91,10 @@ def required_topics(
         names += [*function.topics, *(cls.__event__.topic for cls in function.emits)]
     known = {**existing, **settings}
     specs |= {name: known.get(name, TopicSpec(name=name)) for name in names if name not in specs}
+    # A new dead-letter topic gets its own settings also if a function reads it. If it is shared, the largest size wins.
+    sources = {**specs, **known}
+    letters = sorted((dead_letter_topic(each, sources) for each in functions), key=lambda spec: spec.record_bytes_max)
+    specs |= {spec.name: spec for spec in letters if spec.name not in known}
     sources = {**specs, **known}
     for function in functions:
         derived = [retry_topic(function, sources)] if function.uses_retry_topic else []

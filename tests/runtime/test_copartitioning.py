@@ -204,3 +204,12 @@ def test_a_function_requires_topics_for_retries_and_dead_letters() -> None:
     assert {each.name: each for each in known.topics_on(existing)} == topics.required_topics([made], {}, existing)
     assert required["f.retry"] in known.topics_to_make(existing)
     assert required["f.retry"] not in known.topics_to_make({**existing, "f.retry": spec("f.retry")})
+
+
+def test_a_dead_letter_topic_keeps_its_settings_if_functions_share_and_read_it() -> None:
+    small, large = (
+        function(name=cls.__name__.lower(), on=cls, on_failure="shop.bills")(note) for cls in (Payment, Order)
+    )
+    source = {"shop.orders": spec("shop.orders", record_bytes_max=5_000_000)}
+    required = topics.required_topics([function(name="alert", on=Bill)(note), small, large], source, {})
+    assert required["shop.bills"] == topics.dead_letter_topic(large, source)
