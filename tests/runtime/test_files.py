@@ -11,12 +11,13 @@ from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from tests.support import disks
 
 from sixfold import clock as clocks
-from sixfold.files import archive, content_store, private_files
+from sixfold.files import archive, content_store, private_files, yaml_document
 from sixfold.files.lock import FileLock, LockHeldError
 from sixfold.files.private_files import PrivateFileError
 from sixfold.testing import ManualClock
@@ -298,3 +299,31 @@ async def test_an_unknown_object_or_name_is_reported(
     with pytest.raises(content_store.ObjectNotFoundError, match=reason):
         await store.get(name)
     assert not await store.exists("0" * 64)
+
+
+def test_leading_zeros_do_not_hide_a_number_that_is_too_large() -> None:
+    with pytest.raises(yaml_document.DocumentError, match="from 0 to 9"):
+        yaml_document.read(b"0" * 20 + b"99", "a.yml").number(0, 9)
+
+
+@pytest.mark.parametrize(
+    ("limit", "said"), [("_METADATA_BYTES_MAX", "names and attributes"), ("_READ_BYTES_MAX", "a header .* is larger")]
+)
+def test_the_headers_of_an_archive_have_limits(tmp_path: Path, limit: str, said: str) -> None:
+    """Ordinary names with special spaces and joiners are accepted."""
+    names = [f"{number}\u202fPM\u3000\u200d" + "x" * 150 for number in range(5)]
+    with tarfile.open(path := tmp_path / "a.tar", "w") as tar:
+        for name in names:
+            tar.addfile(tarfile.TarInfo(name))
+    with archive.members_of(path) as members:
+        assert [name for _, name, _ in members] == names
+    lowered = mock.patch.object(archive, limit, 1000)
+    with lowered, pytest.raises(archive.ArchiveError, match=said), archive.members_of(path) as members:
+        list(members)
+
+
+def test_a_member_of_an_archive_has_no_negative_size() -> None:
+    member = tarfile.TarInfo("a")
+    member.size = -1
+    with pytest.raises(archive.ArchiveError, match="negative size"):
+        list(archive._checked(iter([(member, mock.Mock())])))
