@@ -54,7 +54,7 @@ class Service:
     instances: tuple[Mapping[str, str], ...] = ({},)
     """The processes that `sixfold up` starts, each with its options."""
     current: str | None = None
-    """`module:attribute` of `async def current(bus: port.Bus, registry: Registry) -> Sequence[Mapping[str, str]]`.
+    """`module:attribute` of `async def current(bus: Bus, registry: TypeRegistry) -> Sequence[Mapping[str, str]]`.
     Replaces `instances` if the processes to start change over time. Called at each `sixfold up`, and when `sixfold
     start` names a process that the supervisor does not know yet."""
     settings_file: str | None = None
@@ -197,7 +197,7 @@ def functions_in(module: types.ModuleType) -> tuple[AnyFunction, ...]:
 
 
 def events_of(capability: Capability) -> tuple[type[Event], ...]:
-    """Returns the event classes that the capability's modules define or import, and those that its functions use."""
+    """Returns the event classes in the capability's modules, and those that its functions consume or emit."""
     classes: dict[type[Event], None] = {}
     for module in capability.events:
         for value in vars(resolve(module)).values():
@@ -305,11 +305,19 @@ class Catalog:
 
     @functools.cached_property
     def registry(self) -> TypeRegistry:
-        """All event classes and their schemas."""
+        """All event classes and their schemas.
+
+        Raises CapabilityError if a class of the user has the type of a capability's class, which it would replace.
+        """
         classes = dict.fromkeys(cls for each in self.capabilities for cls in events_of(each))
-        classes.update(
-            dict.fromkeys(cls for each in self.user_functions for cls in (*each.on, *each.emits, *each.replies))
-        )
+        taken = {cls.__event__.type: cls for cls in classes}
+        for cls in (cls for each in self.user_functions for cls in (*each.on, *each.emits, *each.replies)):
+            if cls not in classes and (other := taken.get(cls.__event__.type)):
+                raise CapabilityError(
+                    f"your class {cls.__name__} has the event type {cls.__event__.type}, which belongs to "
+                    f"{other.__module__}.{other.__name__}; import that class, or give yours another type with type="
+                )
+            classes[cls] = None
         return TypeRegistry(classes)
 
     @functools.cached_property

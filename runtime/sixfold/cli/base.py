@@ -83,7 +83,7 @@ def functions_in(reference: str) -> tuple[AnyFunction, ...]:
 def handler_reference(reference: str) -> HandlerReference:
     """The Lambda handler named by `reference`. Raises AppReferenceError if the file is missing.
 
-    Its module is not imported here, but in the handler's own process.
+    Only the packages above its module are imported here. The handler's own process imports the module.
     """
     from sixfold.aws_lambda.execution_environment import HandlerReference
 
@@ -93,10 +93,10 @@ def handler_reference(reference: str) -> HandlerReference:
     if place.endswith(".py"):
         path, name = _located(Path(place))
         return HandlerReference(name, attribute, str(path))
-    _add_path(Path.cwd())
+    add_path(Path.cwd())
     try:
         spec = importlib.util.find_spec(place)
-    except (ImportError, ValueError):
+    except Exception:  # it ran the user's packages; the import of the module reports their error
         spec = None
     return HandlerReference(place, attribute, None if spec is None or not spec.has_location else spec.origin)
 
@@ -145,7 +145,7 @@ def _callable(value: Any, module: types.ModuleType) -> bool:
 def _module(name: str) -> types.ModuleType:
     # Include the current directory, as `python -m` does, because user modules are there.
     if "" not in sys.path:
-        _add_path(Path.cwd())
+        add_path(Path.cwd())
     try:
         return importlib.import_module(name)
     except Exception as error:
@@ -190,15 +190,29 @@ def _located(path: Path) -> tuple[Path, str]:
     if not path.is_file():
         raise AppReferenceError(f"{path} does not exist")
     name, folder = path.stem.replace("-", "_"), path.parent
-    _add_path(folder)
+    add_path(folder)
     inside = re.search(rb"^\s*from\s+\.", path.read_bytes(), re.MULTILINE) is not None
     while inside or (folder / "__init__.py").is_file():
         name, folder, inside = f"{folder.name}.{name}", folder.parent, False
-        _add_path(folder)
+        add_path(folder)
     return path, name
 
 
-def _add_path(folder: Path) -> None:
+def _check_module_names(references: Iterable[str]) -> None:
+    """Raises AppReferenceError if two files would be imported under one name, so that one replaces the other."""
+    files: dict[str, Path] = {}
+    for reference in references:
+        place, _, attribute = reference.partition(":")
+        if place.endswith(".py") and not (attribute and _plain_handler(reference)):
+            path, name = _located(Path(place))
+            if not files.setdefault(name, path).samefile(path):
+                raise AppReferenceError(
+                    f"{files[name]} and {path} are both the module {name}; rename one, or add __init__.py to its folder"
+                )
+
+
+def add_path(folder: Path) -> None:
+    """Makes the modules in `folder` importable."""
     if str(folder) not in sys.path:
         sys.path.insert(0, str(folder))
 
@@ -303,6 +317,8 @@ def running_system(ctx: typer.Context) -> system_file.System | None:
 
 def catalog(chosen: Settings) -> capability.Catalog:
     """Returns the catalog of the capabilities and user functions that the options `--only` and `--app` select."""
+    if len(chosen.apps) > 1:
+        _check_module_names(chosen.apps)
     functions = [function for app in chosen.apps for function in functions_in(app)]
     return capability.installed(functions, only=chosen.only)
 

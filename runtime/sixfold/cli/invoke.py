@@ -110,6 +110,8 @@ def function_of(ctx: typer.Context, name: str) -> AnyFunction:
     if not base.is_reference(name):
         return base.known(ctx).function(name)
     found = base.functions_in(name)
+    if not found:
+        raise base.AppReferenceError(f"{name}: contains no function; decorate one with @function(on=…)")
     if len(found) > 1:
         names = ", ".join(each.name for each in found)
         raise UsageError(f"{name} contains several functions ({names}); select one with {name}:ATTRIBUTE")

@@ -37,6 +37,7 @@ from sixfold.telemetry import logs
 SETTLE_S = 0.1
 """A change is complete after this time without another one: editors truncate a file first and then fill it."""
 IGNORED = frozenset({"node_modules", "__pycache__", "site-packages"})
+_PR_SET_PDEATHSIG = 1
 
 
 def roots_of(names: Iterable[str]) -> list[Path]:
@@ -54,10 +55,13 @@ def roots_of(names: Iterable[str]) -> list[Path]:
         if place.endswith(".py"):
             found[Path(place).absolute().parent] = None
             continue
+        base.add_path(Path.cwd())
         with contextlib.suppress(ImportError, ValueError):
             spec = importlib.util.find_spec(place.partition(".")[0])
             if spec is not None and spec.origin is not None:
                 found[Path(spec.origin).parent] = None
+            elif spec is not None:  # a package without `__init__.py`
+                found |= dict.fromkeys(map(Path, spec.submodule_search_locations or ()))
     if not found:
         raise UsageError("nothing to watch for --reload; name FILE.py or MODULE:ATTRIBUTE")
     return list(found)
@@ -143,7 +147,9 @@ async def _start(command: Sequence[str], stack: contextlib.AsyncExitStack) -> Pr
     # Cached bytecode is identified by seconds and size, so two edits within a second may look the same.
     environment = {**os.environ, "PYTHONDONTWRITEBYTECODE": "1"}
     # In its own session, so that Ctrl-C in the terminal reaches only this process, and the child is stopped once.
-    child = await asyncio.create_subprocess_exec(*command, start_new_session=True, env=environment)
+    child = await asyncio.create_subprocess_exec(
+        *command, start_new_session=True, env=environment, preexec_fn=_end_with_parent()
+    )
     reporting = asyncio.create_task(_report_end(child))
 
     async def stop() -> None:
@@ -154,6 +160,17 @@ async def _start(command: Sequence[str], stack: contextlib.AsyncExitStack) -> Pr
 
     stack.push_async_callback(stop)
     return child
+
+
+def _end_with_parent() -> Callable[[], object] | None:
+    """Returns a function for a new child process. With it, Linux stops the child when this process ends.
+
+    Otherwise the child would go on after a SIGKILL, or after the terminal was closed.
+    """
+    import ctypes
+
+    prctl = getattr(ctypes.CDLL(None), "prctl", None)
+    return None if prctl is None else functools.partial(prctl, _PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
 
 
 async def _report_end(child: Process) -> None:
@@ -256,6 +273,10 @@ def run(
     wanted, options = split_options(names or [])
     if detach and (reload or handler):
         raise _usage("--detach cannot be combined with --reload or --lambda")
+    if handler and (workers or member_prefix):
+        raise _usage(
+            "--lambda runs one process; omit --workers and --member-prefix, and start the command several times"
+        )
     wanted = wanted or ([] if every or handler else list(base.settings(ctx).apps))
     detached = _detach(base.settings(ctx).data_dir) if detach else None  # before the user's code may start threads
     if reload:

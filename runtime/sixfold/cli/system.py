@@ -269,6 +269,8 @@ def up(
         server = supervisor.fork_server(settings)  # before a user's apps are imported
     with contextlib.redirect_stdout(sys.stderr):  # what an app prints at its import must not mix with our JSON
         known = base.catalog(dataclasses.replace(chosen, only=settings.only))
+    if known.user_functions:
+        _ = known.registry  # refuses their event classes here, and not in each process
     if dry_run:
         specs = plan.plan(known.capabilities, settings, own_functions=plan.apart(known.user_functions))
         output.show(specs, as_json=as_json, render=lambda: _planned(specs))

@@ -15,7 +15,7 @@ from typing import Any, cast
 import msgspec
 import pytest
 from rich.table import Table
-from tests.runtime.cli.commands import Sixfold, until
+from tests.runtime.cli.commands import ORDERS, Sixfold, until
 from tests.support import disks
 
 from sixfold import bus, capability
@@ -104,6 +104,7 @@ WRONG = [
     ("run --reload pipeline.source", "pipeline.source is installed"),
     ("run --lambda APP:accept", "needs --topic"),
     ("run --lambda APP --topic orders", "MODULE:HANDLER"),
+    ("run --lambda APP:accept --workers 2", "start the command several times"),
     ("dlq drop accept", "or --all"),
     ("publish", "expected an event type or --topic"),
     ("publish git.pushd --data {}", "git.pushed"),
@@ -230,6 +231,30 @@ def test_functions_are_found_by_file_module_and_attribute(sixfold: Sixfold, monk
         broken.write_text(source)
         with pytest.raises(base.AppReferenceError, match=said):
             base.functions_in(str(broken))
+
+
+def test_two_files_cannot_be_one_module(sixfold: Sixfold, app: list[str], tmp_path: Path) -> None:
+    (tmp_path / "other").mkdir()
+    (tmp_path / "other" / "orders.py").write_text(ORDERS.replace("accept(", "take("))
+    assert "both the module orders" in sixfold.bad(*app, "--app", f"{tmp_path}/other/orders.py", "functions", code=2)
+
+
+def test_a_class_cannot_replace_one_of_sixfolds(sixfold: Sixfold, app: list[str]) -> None:
+    sixfold.rewrite(ORDERS.replace("OrderAccepted", "UserChanged"))
+    assert "user.changed, which belongs to" in sixfold.bad(*app, "up", "--dry-run", code=1)
+
+
+def test_an_app_without_functions_cannot_be_invoked(sixfold: Sixfold) -> None:
+    sixfold.rewrite("from sixfold import App\napp = App('none', ())")
+    assert "contains no function" in sixfold.bad("invoke", f"{sixfold.app}:app", "--event", "-", code=2)
+
+
+def test_an_error_in_a_users_package_is_theirs(sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(sixfold.app.parent)
+    sixfold.rewrite("1 / 0")
+    assert "cannot import orders.inner: ZeroDivisionError" in sixfold.bad(
+        "--app", "orders.inner:app", "functions", code=2
+    )
 
 
 @pytest.mark.parametrize("columns", [None, 60], ids=["a file", "a narrow terminal"])

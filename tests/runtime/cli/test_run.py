@@ -212,6 +212,25 @@ def test_reload_watches_the_users_source_files_only(tmp_path: Path) -> None:
     assert [name for name in (*sources, *others) if run.is_source(root / name, [root])] == sources
 
 
+def test_reload_finds_modules_in_the_current_directory(sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch) -> None:
+    folder = sixfold.app.parent
+    (folder / "no_init").mkdir()
+    monkeypatch.chdir(folder)
+    monkeypatch.setattr(sys, "path", [each for each in sys.path if each])
+    assert run.roots_of(["orders:accept", "no_init.orders:accept"]) == [folder, folder / "no_init"]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems do not tell a child about its parent's end")
+def test_the_functions_end_if_reload_is_killed(tmp_path: Path) -> None:
+    child = "import select; print('ready', flush=True); select.select([], [], [], 30); print('still here')"
+    command = f"run.run_reloading({[sys.executable, '-c', child]}, [run.Path({str(tmp_path)!r})])"
+    program = f"from sixfold.cli import base, run; base.run({command})"
+    with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True) as parent:
+        until(parent, "ready")
+        parent.kill()
+        assert parent.communicate()[0] == ""
+
+
 def test_a_syntax_error_is_reported_with_its_line(tmp_path: Path) -> None:
     path = tmp_path / "one.py"
     path.write_text("a = 1\ndef b(:\n")
