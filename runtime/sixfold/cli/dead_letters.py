@@ -222,13 +222,13 @@ def _table(rows: list[dict[str, Any]]) -> Table | str:
     table = Table("Function", "Number", "Source", "Type", "Attempts", "Error")
     for row in rows:
         table.add_row(
-            escape(row["function"]),
+            output.literal(row["function"]),
             str(row["offset"]) + (" (handled)" if row["handled"] else ""),
-            escape(f"{row['topic']}:{row['partition']}:{row['original_offset']}")
+            output.literal(f"{row['topic']}:{row['partition']}:{row['original_offset']}")
             + (" (value only there)" if row["missing"] else ""),
-            escape(row["type"]),
+            output.literal(row["type"]),
             str(row["attempts"]) + (f" (redriven {row['redrives']}x)" if row["redrives"] else ""),
-            escape(f"{row['error_type'].removeprefix('builtins.')}: {row['error_message']}"),
+            output.literal(f"{row['error_type'].removeprefix('builtins.')}: {row['error_message']}"),
         )
     return table
 
@@ -273,9 +273,9 @@ def _details(found: dict[str, Any]) -> str:
     where = "which no longer has it, so it cannot be redriven" if found["gone"] else "where it was read"
     note = f"the value is only in {place} (it {found['missing']}), {where}\n" if found["missing"] else ""
     handled = "it was redriven or discarded since\n" if found["handled"] else ""
+    text = "\n".join(map(output.literal, f"{note}{event}\n{found['error_stack']}".split("\n")))
     return (
-        f"[bold]{escape(found['function'])}[/bold] could not handle {escape(place)} in {found['attempts']} attempts\n"
+        f"[bold]{output.literal(found['function'])}[/bold] could not handle {output.literal(place)} in {found['attempts']} attempts\n"
         f"{handled}"
-        f"{escape(note)}"
-        f"{escape(event)}\n{escape(found['error_stack'])}"
+        f"{text}"
     )

@@ -40,7 +40,7 @@ def as_json(record: bus.Record, registry: TypeRegistry) -> dict[str, Any]:
         "id": attributes.id or f"{record.topic}-{record.partition}-{record.offset}",
         "type": attributes.type or "unknown",
         "source": attributes.source or "unknown",
-        "time": cloudevents.rfc3339(record.timestamp_ms).decode(),
+        "time": _time(record.timestamp_ms),
         "topic": record.topic,
         "partition": record.partition,
         "offset": record.offset,
@@ -84,6 +84,13 @@ def as_text(record: bus.Record, registry: TypeRegistry) -> Text:
     else:
         line.append(f"(cannot decode: {plain(item['decodeerror'])}) {(record.value or b'').hex()}", style="yellow")
     return line
+
+
+def _time(time_ms: int) -> str:
+    try:
+        return cloudevents.rfc3339(time_ms).decode()
+    except (ValueError, OverflowError, OSError):  # after the year 9999: its producer counts in smaller units
+        return str(time_ms)
 
 
 def _text(data: bytes) -> str:

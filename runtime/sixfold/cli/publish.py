@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import decimal
 import enum
 import functools
 import itertools
@@ -42,6 +43,10 @@ _PLAIN: dict[Any, Any] = {
     bool: True,
     bytes: "Ynl0ZXM=",
     datetime.datetime: "2014-11-12T17:00:00Z",
+    datetime.date: "2014-11-12",
+    datetime.time: "17:00:00",
+    uuid.UUID: "123e4567-e89b-42d3-a456-426614174000",
+    decimal.Decimal: "0",
 }
 
 
@@ -137,7 +142,9 @@ def publish(
     apps: base.AppOption = None,
     as_json: output.JsonOption = False,
 ) -> None:
-    """Publish events of one type, or raw records. All are checked first; if one is invalid, none is stored.
+    """Publish events of one type, or raw records.
+
+    Events are checked first, in parts of 50,000 or 64 MiB. If one is invalid, none of its part is stored.
 
     Example:  sixfold event sample git.pushed | sixfold publish git.pushed --file -
 

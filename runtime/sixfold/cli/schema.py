@@ -128,7 +128,10 @@ def diff(
     old: Reference,
     new: Annotated[
         str | None,
-        typer.Argument(metavar="NEW", help="As OLD; by default, compares TYPE's last frozen version with its code."),
+        typer.Argument(
+            metavar="NEW",
+            help="As OLD; by default TYPE's code. OLD without @ is then the frozen version before the code's, or else the newest.",
+        ),
     ] = None,
     level: Annotated[
         Level | None,
@@ -173,8 +176,9 @@ async def _both(
     known = base.known(ctx)
     where, _ = subject(ctx, folder)
     if new is None:
-        cls = known.event(old.partition("@")[0])
-        return _before(cls, where), _Named(old, avro.schema_of(cls), cls)
+        name, at, _ = old.partition("@")
+        cls = known.event(name)
+        return _local(known, old, where) if at else _before(cls, where), _Named(name, avro.schema_of(cls), cls)
     named = []
     for reference in (old, new):
         if reference.startswith(_REGISTRY):

@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import datetime
+import decimal
 import json
 import os
 import tracemalloc
+import uuid
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from tests.functions.schema_registry import local_server
 from tests.runtime.cli.commands import ORDER, Sixfold
 from tests.support import buses
 
-from sixfold import bus
+from sixfold import Event, bus
 from sixfold.cli import main, output, publish
 from sixfold.files import system_file
 from sixfold.worker import dead_letters
@@ -97,7 +101,7 @@ def test_tail_starts_and_stops_at_the_given_positions(sixfold: Sixfold, sample: 
 def test_an_undecodable_record_is_shown_as_bytes(sixfold: Sixfold) -> None:
     odd = [
         bus.NewRecord("odd", b"\x00\x01\xff", key=b"\x1b[31mred"),
-        bus.NewRecord("odd", None, key=b"\xffgone"),
+        bus.NewRecord("odd", None, key=b"\xffgone", timestamp_ms=1415811600 * 10**6),
         bus.NewRecord("odd", b"\x00\x00\x00\x00\x01", headers=[("ce_type", b"git.pushed"), ("ce_id", b"\xff")]),
         bus.NewRecord("odd", b"\xff", headers=[("ce_type", b"no.such\x1b]0;x\x07")]),
     ]
@@ -147,6 +151,12 @@ def test_lists_and_samples_of_an_application_are_available_as_json(sixfold: Sixf
     assert made == {"order_id": "a order_id", "amount_cents": 1, "note": ""}
 
 
+@pytest.mark.parametrize("hint", [uuid.UUID, datetime.date, datetime.time, decimal.Decimal])
+def test_a_sample_fits_its_class(hint: type) -> None:
+    cls: Any = type("Odd", (Event,), {"__annotations__": {"odd": hint}})
+    assert isinstance(msgspec.convert(publish.sample(cls), cls).odd, hint)
+
+
 def test_schemas_of_avro_and_json_events_are_frozen_and_checked(sixfold: Sixfold, app: list[str]) -> None:
     text = sixfold.app.read_text().replace(
         'OrderPlaced(Event, key="order_id"', 'OrderPlaced(Event, key="order_id", format="json"'
@@ -188,6 +198,8 @@ def test_schema_diff_shows_changes_and_what_they_break(sixfold: Sixfold, app: li
     assert (found["compatible"], found["level"], found["breaks"]) == (True, "FULL", {"BACKWARD": [], "FORWARD": []})
     assert sixfold.json(*app, "schema", "diff", "order.placed")["old"] == "order.placed@1"
     needed = frozen(sixfold, 2, {"name": "shop", "type": "string"})
+    found = json.loads(sixfold.run(*app, "schema", "diff", "order.placed@1", "--json").stdout)
+    assert (found["old"], found["new"]) == ("order.placed@1", "order.placed")
     broken = sixfold.run(*app, "schema", "diff", "order.placed@1", str(needed), "--json")
     assert broken.returncode == 1
     found = json.loads(broken.stdout)
@@ -304,6 +316,14 @@ def test_memory_does_not_grow_with_the_number_of_events(
     peak_bytes(sixfold, *words(1_000))  # what is imported and cached once
     some, many = peak_bytes(sixfold, *words(3_000)), peak_bytes(sixfold, *words(9_000))
     assert many - some < 3_000_000, f"{some:,} and {many:,} bytes"
+
+
+def test_a_dead_letter_cannot_control_the_terminal(sixfold: Sixfold, app: list[str]) -> None:
+    names = ("ce_type", *(dead_letters.PREFIX + name for name in ("error-message", "error-stack", "original-topic")))
+    letter = bus.NewRecord("accept.dlq", b"{}", headers=[(name, b"\x1bx") for name in names])
+    sixfold.make(bus.TopicSpec(name="accept.dlq", partitions=1), records=[letter])
+    for words in (("list",), ("show", "accept", "0")):
+        assert "\x1bx" not in sixfold.good(*app, "dlq", *words)
 
 
 def test_a_long_list_of_dead_letters_is_complete(sixfold: Sixfold, app: list[str]) -> None:
