@@ -11,7 +11,7 @@ import structlog
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
-from starlette.requests import Request
+from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.routing import Route as StarletteRoute
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
@@ -89,7 +89,8 @@ def build(
             ),
         ],
         exception_handlers={
-            errors.SixfoldError: problems.handle,
+            errors.SixfoldError: _failed,
+            ClientDisconnect: problems.handle,
             EventDataError: problems.handle,
             HTTPException: problems.handle,
             TimeoutError: problems.handle,
@@ -127,6 +128,14 @@ def _lifespan(gateway: Gateway):  # type: ignore[no-untyped-def]
                 await hook()
 
     return lifespan
+
+
+async def _failed(request: Request, error: Exception) -> Response:
+    """Answers an error of Sixfold. Logs it if the response does not tell the reason."""
+    problem = problems.of(error)
+    return (
+        await _broken(request, error) if problem.status == 500 and problem is not error else problems.response(problem)
+    )
 
 
 async def _broken(request: Request, error: Exception) -> Response:

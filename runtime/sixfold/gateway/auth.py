@@ -1,6 +1,6 @@
 """Authentication of HTTP requests, in front of all routes.
 
-Request bodies are streamed and not buffered.
+Only the bodies of signed requests are buffered, to verify their signatures.
 """
 
 from __future__ import annotations
@@ -121,9 +121,7 @@ class Signatures:
         self._signers = signers
         self._on_signed = on_signed
         self._clock = clock
-        self._held: dict[asyncio.Timeout, int] = {}
-        """Buffered bytes of each request. The key is the timeout for receiving the rest of its body."""
-        self._held_bytes = 0
+        self._bodies = UnverifiedBodies()
 
     async def admit(self, header: str, scope: Scope, receive: Receive) -> tuple[Principal, Receive]:
         """Verifies the signature of a request. Raises Problem if it is not valid.
@@ -136,7 +134,7 @@ class Signatures:
             scope["method"], scope["aws_presigned"] = "POST", True
             scope["headers"] = [(b"content-type", endpoint.FORM.encode()), *scope["headers"]]
         claim = await self.claimed(header, request)
-        body = await self._body(receive)
+        body = await self._bodies.read(receive)
         await self.prove(claim, body)
         scope["aws_region"], scope["aws_service"] = claim.signed.region, claim.signed.service
         if not header:
@@ -193,7 +191,17 @@ class Signatures:
             )
         return known
 
-    async def _body(self, receive: Receive) -> bytes:
+
+class UnverifiedBodies:
+    """Buffers the bodies of requests whose signatures are not verified yet, within limits of time and total size."""
+
+    def __init__(self) -> None:
+        self._held: dict[asyncio.Timeout, int] = {}
+        """Buffered bytes of each request. The key is the timeout for receiving the rest of its body."""
+        self._held_bytes = 0
+
+    async def read(self, receive: Receive) -> bytes:
+        """Returns the whole body of a request. Raises Problem."""
         parts: list[bytes] = []
         wait = asyncio.timeout(BODY_S)
         self._held[wait] = 0

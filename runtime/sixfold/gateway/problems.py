@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 from starlette.exceptions import HTTPException
-from starlette.requests import Request
+from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 
 from sixfold import bus, errors
@@ -61,6 +61,8 @@ def of(error: Exception) -> Problem:
             return Problem(404, str(error))
         case RecursionError():  # only request bodies can be nested this deeply
             return Problem(400, "the request is nested too deeply; reduce its depth")
+        case ClientDisconnect():
+            return Problem(400, "the client disconnected before the end of its request's body")
         case errors.UsageError():
             return Problem(400, str(error))
         case bus.BusUnavailableError() | bus.DiskFullError() | errors.TemporaryError() | TimeoutError():

@@ -76,7 +76,7 @@ class Gateway:
     aws: list[Service] = field(default_factory=list)
     """AWS services on `POST /`. `routes(gateway)` appends to this list."""
     on_unanswered: list[Refused] = field(default_factory=list)
-    """Callbacks awaited for each AWS call without a matching operation, before the response. See `on_start`."""
+    """Callbacks awaited for each AWS call that is rejected before it reaches a handler. See `on_start`."""
     signers: list[Signer] = field(default_factory=list)
     """Signers of requests in addition to the bootstrap credential. They are tried in order."""
     passwords: list[Password] = field(default_factory=list)

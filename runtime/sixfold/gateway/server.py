@@ -78,6 +78,10 @@ STRANGERS_MAX = 512
 """Maximum number of connections of unauthenticated clients. One more closes the oldest.
 
 Many systems allow 1,024 open files per process, which leaves as many for authenticated clients."""
+PIPELINED_MAX = 4
+"""Maximum number of requests that wait behind a running one. If more arrive, the last of these closes the connection.
+
+The client then sends the others again (RFC 9112, section 9.3.2)."""
 
 
 class _NobodyWaits:
@@ -117,7 +121,10 @@ class BoundedProtocol(HttpToolsProtocol):
     _waits_since_s = 0.0
     """Time of the connection or of the last response."""
     _head_bytes = 0
+    """Bytes since the last complete head, body part or request. So trailers have the same limit as headers."""
     _in_head = True
+    _is_full = False
+    """Whether too many requests were pipelined. All further input is dropped."""
     _between = True
     """Whether the parser has not received any part of the next request."""
 
@@ -162,24 +169,35 @@ class BoundedProtocol(HttpToolsProtocol):
         super().on_response_complete()
 
     def data_received(self, data: bytes) -> None:
-        if self._between and self._is_answered(data):
+        if self._is_full or (self._between and self._is_answered(data)):
             return
-        if self._in_head:
-            self._head_bytes += len(data)
+        self._head_bytes += len(data)
         super().data_received(data)
-        if self._in_head and self._head_bytes > _HEAD_BYTES_MAX and not self.transport.is_closing():
-            self.transport.write(
-                b"HTTP/1.1 431 Request Header Fields Too Large\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
-            )
+        if self._head_bytes > _HEAD_BYTES_MAX and not (self._is_full or self.transport.is_closing()):
+            if self._in_head:  # otherwise the response may have begun
+                self.transport.write(
+                    b"HTTP/1.1 431 Request Header Fields Too Large\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
+                )
             self.transport.close()
 
+    def send_400_response(self, msg: str) -> None:
+        if not self._is_full:
+            super().send_400_response(msg)
+
     def on_message_begin(self) -> None:
+        if len(self.pipeline) >= PIPELINED_MAX:
+            self._is_full, self.cycle.keep_alive = True, False
+            raise BufferError  # only an error stops the parser; uvicorn then calls `send_400_response`
         self._between = False
         super().on_message_begin()
 
     def on_headers_complete(self) -> None:
-        self._in_head = False
+        self._in_head, self._head_bytes = False, 0
         super().on_headers_complete()
+
+    def on_body(self, body: bytes) -> None:
+        self._head_bytes = 0
+        super().on_body(body)
 
     def on_message_complete(self) -> None:
         super().on_message_complete()

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import base64
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
+import structlog
 from tests.functions.kms.local_system import everything
 from tests.runtime.gateway.conftest import Running
 
-from sixfold import bus, capability
+from sixfold import bus, capability, errors
 from sixfold_events import avro
 from sixfold_events.types.git import GitPushed
 
@@ -171,3 +173,10 @@ async def test_json_that_is_nested_too_deeply_is_a_client_error(gateway: Running
     created = await gateway.operator.post("/git", content=b'{"name": "web", "other": ' + deep + b"}")
     assert created.status_code < 500
     await stored(gateway, 0)
+
+
+async def test_an_error_that_the_response_hides_is_logged(gateway: Running) -> None:
+    failing = mock.patch.object(type(gateway.bus), "publish", side_effect=errors.SixfoldError("the reason"))
+    with failing, structlog.testing.capture_logs() as logged:
+        assert (await gateway.operator.post("/events", json=SAMPLE, headers=BINARY)).status_code == 500
+    assert "the reason" in str(logged)

@@ -72,6 +72,32 @@ async def test_a_body_without_a_signature_is_not_waited_for_for_ever(
     assert (status, b"<Code>RequestTimeout</Code>" in body) == (408, True)
 
 
+async def test_a_connection_with_many_pipelined_requests_is_closed_after_the_first_answers(gateway: Running) -> None:
+    async with connected(gateway) as connection:
+        connection.writer.write((HEALTH + b"\r\n") * 7)
+        answers = [await connection.ask() for _ in range(5)]
+        assert [(status, headers.get("connection")) for status, headers, _ in answers[3:]] == [
+            (200, None),
+            (200, "close"),
+        ]
+
+
+async def test_trailers_have_the_limit_of_headers(gateway: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "_HEAD_BYTES_MAX", 200)
+    async with connected(gateway) as connection:
+        assert (await connection.ask(HEALTH + b"Transfer-Encoding: chunked\r\n\r\n0\r\n"))[0] == 200
+        connection.writer.write(b"name: " + b"x" * 200 + b"\r\n")
+        await arrived(gateway)
+        with pytest.raises((asyncio.IncompleteReadError, ConnectionError)):
+            await connection.ask(b"\r\n" + HEALTH + b"\r\n")
+
+
+async def test_the_bodies_of_webhooks_have_a_memory_limit(gateway: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(auth, "HELD_BYTES_MAX", 10)
+    answers = [await gateway.stranger.post("/pipeline/connections/web", content=bytes(size)) for size in (11, 10)]
+    assert [each.status_code for each in answers] == [503, 401]
+
+
 @pytest.fixture
 def small(monkeypatch: pytest.MonkeyPatch) -> int:
     monkeypatch.setattr(server, "CONNECTIONS_MAX", 16)
@@ -132,7 +158,8 @@ async def test_requests_that_break_off_or_mean_nothing_are_not_logged(
         return bool(logged) or bool(await everything(gateway.bus, "iam.calls"))
 
     with structlog.testing.capture_logs() as logged, caplog.at_level(logging.WARNING):
-        for sent in (b"nonsense\r\n\r\n", POST + b"Content-Length: 99\r\n\r\n" + ASSUME):
+        webhook = POST.replace(b"/", b"/pipeline/connections/web", 1) + b"Content-Length: 99\r\n\r\n"
+        for sent in (b"nonsense\r\n\r\n", webhook, POST + b"Content-Length: 99\r\n\r\n" + ASSUME):
             async with connected(gateway) as connection:
                 connection.writer.write(sent)
                 await arrived(gateway)

@@ -8,6 +8,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
 from sixfold.gateway import Gateway, Route
+from sixfold.gateway.auth import UnverifiedBodies
 from sixfold.gateway.problems import Problem
 from sixfold.publisher import Publisher
 
@@ -19,11 +20,12 @@ def routes(gateway: Gateway) -> Sequence[Route]:
     """
     process = gateway.process
     publisher = Publisher(process.require_bus(), source="/pipeline/connections", clock=process.clock)
+    bodies = UnverifiedBodies()
 
     async def receive(request: Request) -> Response:
         from sixfold_functions.pipeline.connections import connection, webhooks
 
-        body = await request.body()
+        body = await bodies.read(request.receive)
         found = await connection.find(process, request.path_params["repository"])
         # An unknown repository gets the same answer, so that nobody learns which ones exist.
         if found is None or not webhooks.is_signed(

@@ -140,7 +140,8 @@ class Call(NamedTuple):
     """The service's botocore name, for example `kms`."""
     operation: str
     parameters: Mapping[str, Any]
-    """Parameters with the names and types of botocore's documentation. They were checked against the model."""
+    """Parameters with the names and types of botocore's documentation. They were checked against the model, unless
+    the service sets `validates`."""
     principal: Principal | None
     source_ip: str
     user_agent: str
@@ -174,7 +175,7 @@ class Service(NamedTuple):
 
 
 class UnknownOperation(NamedTuple):
-    """Describes an AWS API call that names no operation of the gateway: its request id, operation name and caller."""
+    """Describes an AWS API call that was rejected before it reached a handler: its request id, operation and caller."""
 
     request_id: str
     operation: str
@@ -183,4 +184,4 @@ class UnknownOperation(NamedTuple):
 
 
 Refused = Callable[[UnknownOperation, AwsError], Awaitable[None]]
-"""Callback for a call without a matching operation, before the response. Raises AwsError if it cannot be recorded."""
+"""Callback for a call that reaches no handler, before the response. Raises AwsError if it cannot be recorded."""
