@@ -12,6 +12,7 @@ import gzip
 import io
 import os
 import posixpath
+import re
 import shutil
 import stat
 import tarfile
@@ -34,7 +35,14 @@ MEMBERS_MAX = 50_000
 DEPTH_MAX = 128
 """Maximum number of parts of a path in an artifact. Unpacking checks each part of each path."""
 _READ_BYTES_MAX = 4 << 20
-"""Maximum size of one read. tarfile reads a header extension in one call, with the size that the header claims."""
+"""Maximum size of one read, and of all headers of one member. tarfile reads a header extension in one call, with the
+size that the header claims."""
+_METADATA_BYTES_MAX = 64 << 20
+"""Maximum total size of the names and extended attributes of all members, which tarfile keeps in memory."""
+_ATTRIBUTE_BYTES = 100
+"""Memory for one extended attribute, in addition to its text."""
+_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+"""Control characters, line separators, changes of the text's direction, and bytes that are not UTF-8."""
 _ZIP_DIRECTORY_BYTES_MAX = 16 << 20
 """Maximum size of the list of files in a zip archive, which zipfile keeps in memory."""
 _LINK_BYTES_MAX = 4096
@@ -269,11 +277,10 @@ def _tar_members(path: Path) -> Iterator[Iterator[tuple[tarfile.TarInfo, str, _O
     """Opens a tar archive, compressed or not. Yields an iterator of (header, normalized path, content opener)."""
     with path.open("rb") as file:
         stream = gzip.GzipFile(fileobj=file) if file.peek(2).startswith(b"\x1f\x8b") else file
+        limited = _Limited(stream)
         try:
-            with stream, tarfile.open(fileobj=cast("BinaryIO", _Limited(stream)), mode="r:") as archive:
-                yield _checked(
-                    (each, cast("_Opener", functools.partial(archive.extractfile, each))) for each in archive
-                )
+            with stream, tarfile.open(fileobj=cast("BinaryIO", limited), mode="r:") as archive:
+                yield _checked(limited.members(archive))
         except (tarfile.TarError, gzip.BadGzipFile, zlib.error, EOFError) as error:
             raise ArchiveError(f"the artifact is not a valid archive: {error}") from error
 
@@ -305,8 +312,14 @@ def _as_tar(archive: zipfile.ZipFile, entry: zipfile.ZipInfo) -> tarfile.TarInfo
 
 
 def _checked(members: Iterator[tuple[tarfile.TarInfo, _Opener]]) -> Iterator[tuple[tarfile.TarInfo, str, _Opener]]:
-    total = 0
+    total = metadata_bytes = 0
     for count, (member, open_content) in enumerate(members, start=1):
+        if member.size < 0:
+            raise ArchiveError(f"{member.name!r} in the artifact has a negative size; pack the artifact again")
+        metadata_bytes += len(member.name) + len(member.linkname)
+        metadata_bytes += sum(len(key) + len(value) + _ATTRIBUTE_BYTES for key, value in member.pax_headers.items())
+        if metadata_bytes > _METADATA_BYTES_MAX:
+            raise ArchiveError(f"the artifact has more than {_METADATA_BYTES_MAX} bytes of names and attributes")
         total += member.size
         if total > UNPACKED_BYTES_MAX or count > MEMBERS_MAX:
             raise ArchiveError(f"the artifact has more than {UNPACKED_BYTES_MAX} bytes or {MEMBERS_MAX} files")
@@ -322,7 +335,7 @@ def _checked(members: Iterator[tuple[tarfile.TarInfo, _Opener]]) -> Iterator[tup
 def parts_of(name: str) -> list[str]:
     """Splits a path in an archive. Raises ArchiveError if it leads out of the archive."""
     parts = [part for part in name.split("/") if part not in ("", ".")]
-    if name.startswith("/") or ".." in parts or not name.isprintable():
+    if name.startswith("/") or ".." in parts or _CONTROL.search(name):
         raise ArchiveError(
             f"the artifact contains the path {name!r}; expected relative paths without `..` or control characters"
         )
@@ -345,9 +358,21 @@ class _Limited:
 
     def __init__(self, stream: io.BufferedIOBase) -> None:
         self._stream = stream
+        self._header_bytes: int | None = 0
+        """Bytes that were read for the headers of the next member; None while content is read."""
+
+    def members(self, archive: tarfile.TarFile) -> Iterator[tuple[tarfile.TarInfo, _Opener]]:
+        """Yields the header and the content opener of each member of `archive`, which reads from this stream."""
+        for each in archive:
+            self._header_bytes = None
+            yield each, cast("_Opener", functools.partial(archive.extractfile, each))
+            self._header_bytes = 0
+        self._header_bytes = None
 
     def read(self, size: int = -1) -> bytes:
-        if size < 0 or size > _READ_BYTES_MAX:
+        if self._header_bytes is not None:
+            self._header_bytes += size
+        if size < 0 or (self._header_bytes or size) > _READ_BYTES_MAX:
             raise ArchiveError(f"a header in the artifact is larger than {_READ_BYTES_MAX} bytes")
         return self._within(self._stream.read(size))
 
