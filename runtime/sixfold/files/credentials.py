@@ -131,7 +131,9 @@ def _read(path: Path) -> dict[str, Any] | None:
         record = json.loads(path.read_text())
         attributes = {str(name): str(value) for name, value in record.get("attributes", {}).items()}
         return {**{name: str(record[name]) for name in ("kind", "name", "sha256")}, "attributes": attributes}
-    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+    except (FileNotFoundError, NotADirectoryError, IsADirectoryError, PermissionError):
+        return None  # other errors may pass, such as a lack of file descriptors
+    except (ValueError, KeyError, TypeError, AttributeError):
         return None
 
 
@@ -186,7 +188,7 @@ class Verifier:
             return
         if changed_ns == self._seen_ns and self._settled:
             return
-        self._settled = self._clock.now() - changed_ns / 1e9 > _SETTLED_S
-        self._seen_ns = changed_ns
+        is_settled = self._clock.now() - changed_ns / 1e9 > _SETTLED_S
         read = (_read(path) for path in sorted(self._folder.glob("*.json")))
         self._records = [(record["sha256"].encode(), _owner(record)) for record in read if record]
+        self._seen_ns, self._settled = changed_ns, is_settled  # not after an error, so that the next call reads again

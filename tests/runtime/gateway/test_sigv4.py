@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import hashlib
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import httptools
 import httpx
@@ -166,6 +168,14 @@ def test_a_credential_is_made_once_and_private(tmp_path: Path) -> None:
     with ThreadPoolExecutor(8) as pool:
         tokens = set(pool.map(lambda _: credentials.token(credentials.bootstrap(tmp_path)), range(32)))
     assert len(tokens) == 1, "whoever comes later reads the first one's"
+
+
+def test_credentials_are_read_again_after_a_passing_error(tmp_path: Path) -> None:
+    token = credentials.token(credentials.bootstrap(tmp_path))
+    verifier = credentials.Verifier(tmp_path, mock.Mock(now=lambda: 1e12))
+    with mock.patch.object(Path, "read_text", side_effect=OSError("too many open files")), contextlib.suppress(OSError):
+        verifier.principal(token)
+    assert verifier.principal(token) is not None
 
 
 def test_the_verifier_finds_a_principal_by_its_token(tmp_path: Path) -> None:
