@@ -281,7 +281,7 @@ async def run_process(hosted: Entrypoint) -> None:
     clock = clocks.SystemClock()
     to_terminal = line is None or os.environ.pop(TERMINAL_VARIABLE, None) is not None
     if line is not None and not to_terminal:
-        logs.to_file(hosted.data_dir / logs.FOLDER / f"{name}.log", redirect=True, process=name)
+        logs.to_file(hosted.data_dir / logs.FOLDER / f"{name}.log", redirect=True, process=name).watch()
     else:
         logs.to_terminal()
     log = structlog.get_logger()

@@ -8,7 +8,9 @@ errors of the standard library's logging (uvicorn, aiokafka) are included.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import json
 import logging
 import os
 import re
@@ -20,6 +22,8 @@ from typing import Any, BinaryIO, NamedTuple
 
 import msgspec
 import structlog
+
+from sixfold import clock as clocks
 
 # Reading log files: the last lines of several processes sorted by time, and new lines.
 
@@ -167,7 +171,9 @@ class Follower:
 
 FOLDER = "logs"
 BYTES_MAX = 16 * 1024 * 1024
-"""Size at which a log is rotated. One older file is kept, so a process's logs take at most twice this size."""
+"""Size at which a log is rotated. One older file is kept."""
+CHECK_S = 15.0
+"""Interval at which a log is rotated if direct output, such as that of `print`, has filled it."""
 HIDDEN = "[hidden]"
 
 # Values of keys with these names are never written. `key` alone is a record's key and not secret.
@@ -231,6 +237,12 @@ class BoundedFile:
             except OSError:
                 return
 
+    def watch(self) -> None:
+        """Rotates the file if it is full, now and every `CHECK_S` seconds. Call it in the event loop."""
+        self.write("")
+        loop = asyncio.get_running_loop()
+        loop.call_later(clocks.until_tick_s(loop.time(), CHECK_S), self.watch)
+
     def _rotate(self) -> None:
         with contextlib.suppress(FileNotFoundError):  # somebody deleted it
             self.path.replace(self.path.with_name(f"{self.path.name}.1"))
@@ -278,7 +290,8 @@ class _Forward(logging.Handler):
         if type(error).__module__ == _BROKERS_ERRORS:
             # For a lost broker or connection, the stack in the client is not useful.
             message, error = f"{message}: {error}", None
-        structlog.get_logger().log(self._level(record), message, logger=record.name, exc_info=error)
+        level = min(self._level(record) // 10 * 10, logging.CRITICAL)  # structlog knows only the standard levels
+        structlog.get_logger().log(level, message, logger=record.name, exc_info=error)
 
 
 def to_file(path: Path, *, redirect: bool = False, bytes_max: int = BYTES_MAX, **bound: str) -> BoundedFile:
@@ -336,4 +349,8 @@ def _capture() -> None:
 
 
 def _as_json(_logger: Any, _method: str, event: MutableMapping[str, Any]) -> str:
-    return msgspec.json.encode(event, enc_hook=repr).decode()
+    try:
+        return msgspec.json.encode(event, enc_hook=repr).decode()
+    except UnicodeEncodeError:  # a lone surrogate, which becomes `?`
+        text = json.dumps(event, default=repr, ensure_ascii=False, separators=(",", ":"))
+        return text.encode(errors="replace").decode()

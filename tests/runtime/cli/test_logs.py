@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from tests.runtime.cli.commands import Sixfold, running, until
+from tests.support.waiting import eventually
 
 from sixfold.telemetry import logs
 
@@ -38,6 +39,8 @@ for number in (*range(20), 100):
     record = sender.makeRecord(sender.name, logging.WARNING, "", 0, "retrying %s", (number,), None)
     record.created = 1e9 + number
     sender.handle(record)
+log.info("cut", name="a\\ud83d")
+logging.getLogger("library").log(35, "own level")
 """
 
 
@@ -61,7 +64,7 @@ def test_a_log_line_is_json_without_secrets(written: Path) -> None:
     text = written.read_text()
     for secret in ("tok-123", "abcdefghijkl", "hush"):
         assert secret not in text
-    for word in ("beware", "k-1"):
+    for word in ("beware", "k-1", '"a?"', "own level"):
         assert word in text
     assert "ZeroDivisionError" in dict(reversed(events(written)))["failed"]
     assert written.stat().st_mode & 0o777 == 0o600
@@ -91,6 +94,16 @@ def test_a_log_file_has_a_size_limit(tmp_path: Path) -> None:
     assert path.with_name("small.log.1").stat().st_size <= 1000
     assert sorted(each.name for each in tmp_path.iterdir()) == ["small.log", "small.log.1"]
     assert path.read_text().splitlines()[-1] == "line 0499"
+
+
+async def test_a_log_that_direct_output_fills_is_rotated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(logs, "CHECK_S", 0.05)
+    file = logs.BoundedFile(tmp_path / "a.log", bytes_max=10)
+    file.watch()
+    file.path.write_bytes(b"printed by a handler")
+    await eventually((tmp_path / "a.log.1").exists, "it is rotated")
+    vars(file)["write"] = len  # the timer goes on until the event loop ends
+    file.close()
 
 
 REDIRECT = """
