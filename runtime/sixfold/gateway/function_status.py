@@ -47,20 +47,21 @@ class OldestRecordTimes:
         self._bus = bus
         self._clock = clock
         self._known: dict[At, tuple[float, int]] = {}
+        self._last: At | None = None
+        """The last position that was chosen for reading. The next check continues after it."""
 
     async def first(self, wanted: Collection[At]) -> dict[At, int | None]:
         """Returns the time (Unix ms) of the first record at or after each `wanted` position; None if there is none.
 
-        A call reads a limited number of partitions, for a limited time. Positions that it could not read are omitted.
+        A call reads a limited number of partitions, for a limited time. A position that it could not read keeps
+        its last time, or is omitted.
         """
         now_s = self._clock.monotonic()
-        self._known = {
-            at: (read_s, stamp)
-            for at, (read_s, stamp) in self._known.items()
-            if at in wanted and now_s - read_s < AGAIN_S
-        }
-        found: dict[At, int | None] = {at: stamp for at, (_, stamp) in self._known.items()}
-        missing = sorted(set(wanted) - found.keys())[:PARTITIONS_MAX]
+        known = {at: each for at, each in self._known.items() if at in wanted}
+        due = set(wanted) - {at for at, (read_s, _) in known.items() if now_s - read_s < AGAIN_S}
+        missing = sorted(due, key=lambda at: (self._last is not None and at <= self._last, at))[:PARTITIONS_MAX]
+        self._last = missing[-1] if missing else None
+        found: dict[At, int | None] = {}
         with contextlib.suppress(errors.SixfoldError, TimeoutError):
             async with asyncio.timeout(WAIT_S):
                 while missing:
@@ -69,10 +70,9 @@ class OldestRecordTimes:
                     now = dict(reversed(missing))
                     await self._read(now, found)
                     missing = [at for at in missing if at not in now.items()]
-        self._known.update(
-            {at: (now_s, stamp) for at, stamp in found.items() if at not in self._known and stamp is not None}
-        )
-        return found
+        self._known = {at: each for at, each in known.items() if at not in found}
+        self._known.update({at: (now_s, stamp) for at, stamp in found.items() if stamp is not None})
+        return {**{at: stamp for at, (_, stamp) in self._known.items()}, **found}
 
     async def _read(self, positions: Mapping[TopicPartition, int], found: dict[At, int | None]) -> None:
         ends = {tp: (await self._bus.offsets(tp)).end for tp in positions}

@@ -108,6 +108,18 @@ async def test_the_oldest_record_at_each_position_is_found_and_read_once(bus: Bu
     assert await ages.first([(zero, 5), (zero, 3)]) == {(zero, 5): 5000, (zero, 3): 3000}, "asked the bus"
 
 
+async def test_each_position_gets_its_turn_to_be_read_and_keeps_its_time_until_then(
+    bus: Bus, names: naming.Names, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sixfold.gateway.function_status.PARTITIONS_MAX", 1)
+    monkeypatch.setattr("sixfold.gateway.function_status.AGAIN_S", 0)
+    monkeypatch.setattr("sixfold.gateway.function_status.WAIT_S", 60)
+    topic = await make(bus, names("turns"), retention_ms=None)
+    await numbered(bus, topic, 0, 2, stamp_ms=0)
+    ages, wanted = OldestRecordTimes(bus, SystemClock()), [(TopicPartition(topic, 0), offset) for offset in (0, 1)]
+    assert [sorted(await ages.first(wanted)) for _ in range(3)] == [wanted[:1], wanted, wanted]
+
+
 @pytest.mark.parametrize(
     ("start", "first"),
     [(EARLIEST, 0), (LATEST, 4), (Start("timestamp", STAMP_MS + 1_500), 2), (Start("timestamp", STAMP_MS + 9_000), 4)],
