@@ -199,7 +199,9 @@ class Child:
     async def stop(self) -> None:
         """Stops the process and waits for its end. Kills it if it has not ended within its stop timeout."""
         self.apply(Event.STOP)
-        await self.until(State.STOPPED)
+        while self.state is not State.STOPPED:
+            await self._moved.wait()
+            self.apply(Event.STOP)  # an earlier `start` that waited for the end has started it again
 
     def kill(self) -> None:
         """Kills the process."""

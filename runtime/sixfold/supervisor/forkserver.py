@@ -252,7 +252,12 @@ def fork_orphan() -> int:
     """
     reading, writing = os.pipe()
     waiting, releasing = os.pipe()
-    between = os.fork()
+    try:
+        between = os.fork()
+    except OSError:
+        for each in (reading, writing, waiting, releasing):
+            os.close(each)
+        raise
     if between == 0:
         try:
             pid = os.fork()

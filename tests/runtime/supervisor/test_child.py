@@ -264,3 +264,11 @@ async def test_only_the_process_that_holds_the_lock_is_stopped(tmp_path: Path) -
         assert other.returncode is None
         other.kill()
         assert await other.wait() == -signal.SIGKILL
+
+
+async def test_a_stop_also_ends_a_start_that_waits_for_an_earlier_stop(tmp_path: Path) -> None:
+    async with child_of(tmp_path, sys.executable, "-c", SERVE) as found:
+        await found.start()
+        found.apply(Event.STOP)
+        await asyncio.wait_for(asyncio.gather(found.start(), found.stop()), 30)
+        assert found.state is State.STOPPED

@@ -9,11 +9,13 @@ import signal
 from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import pytest_asyncio
 from tests.support import waiting
 
+from sixfold.supervisor import forkserver
 from sixfold.supervisor.spawn import PYTHON, ChildProcess, ExecSpawner, Forked, ForkSpawner, Launch, Spawner
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")  # one fork server for all
@@ -185,3 +187,11 @@ async def test_orphans_of_a_process_are_not_adopted_by_the_supervisor(place: Pla
     parent = int((PROC / f"{orphan}/stat").read_text().rpartition(")")[2].split()[1])
     os.kill(orphan, signal.SIGKILL)
     assert parent != os.getpid()
+
+
+async def test_a_fork_that_fails_leaves_no_pipe_open() -> None:
+    with mock.patch.object(forkserver, "os") as system:
+        system.pipe.side_effect, system.fork.side_effect = [(3, 4), (5, 6)], BlockingIOError
+        with pytest.raises(BlockingIOError):
+            forkserver.fork_orphan()
+    assert sorted(each.args[0] for each in system.close.call_args_list) == [3, 4, 5, 6]
