@@ -5,15 +5,16 @@ from __future__ import annotations
 import asyncio
 import base64
 import dataclasses
+import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import pytest
 from tests.runtime.sample_events import Bill, Order, batched
 from tests.support.waiting import deliver, eventually
 
-from sixfold import App, Batch, BatchContext, Context, Event, PermanentError, Retry, TemporaryError, function
+from sixfold import App, Batch, BatchContext, Context, Event, Field, PermanentError, Retry, TemporaryError, function
 from sixfold.bus import reader
 from sixfold.bus.base import BusUnavailableError, Consumer, Record
 from sixfold.clock import SystemClock
@@ -84,6 +85,22 @@ async def test_invoke_returns_the_result_the_outputs_and_the_rows() -> None:
 async def test_invalid_json_is_reported_with_its_field(data: str, says: str) -> None:
     with pytest.raises(EventDataError, match=says):
         await invoke(thank, data, process=offline())
+
+
+class Charged(Event):
+    card: Annotated[str, Field(encrypted=True)]
+
+
+@function(on=Charged, emits=[Thanked])
+def charge(event: Charged, ctx: Context) -> list[str]:
+    ctx.emit(Thanked(who="ada", total_cents=1), headers={"binary": b"\xff"})
+    return [event.card, threading.current_thread().name.partition("_")[0]]
+
+
+async def test_invoke_takes_encrypted_fields_shows_binary_headers_and_has_its_own_threads() -> None:
+    """A handler that hangs must not keep one of the threads that the rest of the gateway needs."""
+    done = await invoke(charge, {"card": "4111"}, process=offline())
+    assert (done.result, done.outputs[0]["binary"]) == (["4111", "dry-run"], "\\xff")
 
 
 async def test_the_event_type_is_taken_from_the_envelope_or_the_caller() -> None:

@@ -28,6 +28,7 @@ from sixfold.context import Context
 from sixfold.devtools import invoke
 from sixfold.function import AnyFunction, Function, Retry, function
 from sixfold.process import Process
+from sixfold.publisher import EventTooLargeError
 from sixfold.worker import retry
 from sixfold.worker.executor import ChildGoneError
 from sixfold.worker.retry import AttemptTimeoutError
@@ -195,8 +196,8 @@ def check(function: AnyFunction, payload: bytes, process: Process, request_id: s
             f"{function.name} has tables, which belong to partitions of its topics; publish its event instead"
         )
     try:
-        invoke.read_event(function, _cloudevent(payload, request_id), process=process)
-    except (errors.UsageError, json_format.EventDataError) as error:
+        invoke.encode_input(*invoke.read_event(function, _cloudevent(payload, request_id), process=process))
+    except (errors.UsageError, json_format.EventDataError, EventTooLargeError) as error:
         raise PayloadError(str(error)) from error
 
 
@@ -256,7 +257,7 @@ def _exited(code: int) -> str:
 
 async def _typed(function: AnyFunction, payload: bytes, process: Process, request_id: str) -> Outcome:
     event = _cloudevent(payload, request_id)
-    made = await invoke.invoke(function, event, process=process, emit=True)
+    made = await invoke.invoke(function, event, process=process, emit=True, allows_timers=False)
     if made.error is None:
         return _returned(request_id, made.result)
     failure = made.error
@@ -316,7 +317,7 @@ def _error(request_id: str, kind: str, message: str, stack: list[str], verdict: 
     body = {"errorMessage": message, "errorType": kind, "requestId": request_id, "stackTrace": stack}
     handled = verdict == retry.Rule.PARK.value and "." not in kind
     return Outcome(
-        msgspec.json.encode(body),
+        json.dumps(body, separators=(",", ":")).encode(),  # msgspec refuses lone surrogates
         "Handled" if handled else "Unhandled",
         verdict,
         why=f"{kind}: {message}".removesuffix(": "),

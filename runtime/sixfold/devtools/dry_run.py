@@ -8,9 +8,11 @@ happen, and failed attempts are not retried.
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import functools
 import inspect
 from collections.abc import Iterable, Sequence
+from concurrent import futures
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -34,6 +36,14 @@ from sixfold_events import Event, Tombstone, cloudevents
 
 Scheduled = tuple[int, Event] | None
 """Due time (Unix milliseconds) and event; None cancels a timer."""
+THREADS_MAX = 64
+"""Maximum number of sync handlers that run at once, with those that have timed out and still run."""
+
+
+@functools.cache
+def _threads() -> futures.ThreadPoolExecutor:
+    """Returns the pool for sync handlers. In the event loop's own pool, hung handlers would block the whole gateway."""
+    return futures.ThreadPoolExecutor(THREADS_MAX, thread_name_prefix="dry-run")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -124,7 +134,8 @@ class DryRun:
         for each in made:
             if each.error is None:
                 self.rows.wrote(each.rows)
-                self._seen.add(digest_of(each.record))
+                if self.function.delivery == "effectively-once":
+                    self._seen.add(digest_of(each.record))
 
     async def _single(self, record: Record, event: Any) -> DryRunResult:
         returned = retry.read(record) if record.topic == self.function.retry_topic else retry.RetriedRecord(record, 1)
@@ -181,6 +192,8 @@ class DryRun:
         error: BaseException | None = None
         begun = self._now()
         try:
+            if self.function.prepare is not None:  # the start of a Lambda handler does not count toward its timeout
+                await self.function.prepare(ctx)
             result = await self._called([event for _, _, event in taken], ctx)
         except Exception as raised:
             error = raised
@@ -217,7 +230,8 @@ class DryRun:
             async with limit:
                 if inspect.iscoroutinefunction(handler):
                     return await handler(event, ctx)
-                result = await asyncio.to_thread(in_thread, handler, event, ctx)
+                call = functools.partial(contextvars.copy_context().run, in_thread, handler, event, ctx)
+                result = await asyncio.get_running_loop().run_in_executor(_threads(), call)
                 return await result if inspect.isawaitable(result) else result
         except SystemExit as error:
             raise retry.exited(error) from error
@@ -321,7 +335,9 @@ def _told(event: Event) -> dict[str, Any]:
 
 def _cloudevent(event: Event | Tombstone, record: NewRecord) -> dict[str, Any]:
     headers = {
-        name.removeprefix("ce_"): (value or b"").decode() for name, value in record.headers if name != "content-type"
+        name.removeprefix("ce_"): (value or b"").decode(errors="backslashreplace")
+        for name, value in record.headers
+        if name != "content-type"
     }
     key = {} if record.key is None else {"partitionkey": record.key.decode(errors="replace")}
     return {**headers, **key, "datacontenttype": "application/json", "topic": record.topic, "data": plain(event)}

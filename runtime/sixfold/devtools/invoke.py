@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from sixfold import clock as clocks
-from sixfold import errors, publisher
+from sixfold import encryption, errors, publisher
 from sixfold.bus import partitioner
 from sixfold.bus.base import NewRecord, Record, TopicPartition
 from sixfold.devtools import dry_run
@@ -71,13 +71,14 @@ async def invoke(
     process: Process,
     event_type: str | None = None,
     emit: bool = False,
+    allows_timers: bool = True,
 ) -> Invocation:
     """Calls `function` with `event`: an `Event`, JSON with its fields, or a CloudEvent in JSON format.
 
     `event_type` selects the type of plain JSON if the function consumes several. The initial table rows are those
     stored on the process's bus; without a bus, tables are empty. Raises EventDataError, which names the field, if the
     JSON does not fit the type. Raises UsageError for a type that the function does not consume, and for `emit` without
-    a bus.
+    a bus. Without `allows_timers`, a call that sets or cancels a timer fails, and publishes nothing.
     """
     if emit and process.bus is None:
         raise errors.UsageError("publishing the outputs needs a bus; omit --emit, or start one")
@@ -87,6 +88,11 @@ async def invoke(
     record = await _record(parsed, attributes, process)
     async with rows_of(function, [record], process) as rows:
         (made,) = await dry_run.DryRun(function, process, rows).call([record], events=[parsed])
+        if made.timers and not allows_timers:
+            error = errors.PermanentError(
+                f"{function.name} uses timers, which belong to partitions of its topics; publish its event instead"
+            )
+            made = dry_run.DryRunResult(record=record, event_id=made.event_id, error=error, duration_s=made.duration_s)
         # Without a position in the log, the ids of the outputs are derived from the event's id.
         outputs = [_with_id(function, made.event_id, index, each) for index, each in enumerate(made.outputs)]
         if emit and outputs:
@@ -216,9 +222,17 @@ def _with_id(function: AnyFunction, event_id: str, index: int, output: NewRecord
     return msgspec.structs.replace(output, headers=headers)
 
 
+def encode_input(event: Event, attributes: cloudevents.Attributes) -> NewRecord:
+    """Encodes the event of a call. Raises EventDataError and EventTooLargeError.
+
+    Encrypted fields are empty in the record, because the handler gets the event itself.
+    """
+    return publisher.encode(encryption.blank(event), attributes, None)
+
+
 async def _record(event: Event, attributes: cloudevents.Attributes, process: Process) -> Record:
     """Encodes `event` as if it had been read from its topic, in the partition of its key."""
-    message = publisher.encode(event, attributes, None)
+    message = encode_input(event, attributes)
     partition = 0
     if process.bus is not None and message.key is not None:
         spec = (await process.bus.topics()).get(message.topic)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import datetime
 import json
 import logging
 import os
@@ -29,10 +30,14 @@ class Greeted(Event, key="name"):
 async def greet(asked: Asked, ctx: Context) -> dict[str, str]:
     if asked.name == "nobody":
         raise PermanentError("nobody is there")
+    if asked.name == "cut":
+        raise PermanentError("cut \ud83d")
     if asked.name == "later":
         raise TemporaryError("not now")
     print(f"greeting {asked.name}")  # noqa: T201 (as handlers do)
     ctx.emit(Greeted(name=asked.name, greeting=f"hello {asked.name}"))
+    if asked.name == "tomorrow":
+        ctx.schedule(datetime.timedelta(days=1), Greeted(name=asked.name, greeting="again"))
     return {"greeting": f"hello {asked.name}"}
 
 

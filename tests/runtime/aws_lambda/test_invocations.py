@@ -40,6 +40,7 @@ async def test_boto3_invokes_a_lambda_handler(served: Served) -> None:
 async def test_boto3_invokes_a_function_with_its_event(served: Served) -> None:
     result, _ = await served.invoke("greet", {"name": "ada"})
     assert result == {"greeting": "hello ada"}
+    assert "uses timers" in (await served.invoke("greet", {"name": "tomorrow"}))[0].get("errorMessage", "")
     [record] = await served.records("greeted")
     assert record.value is not None
     assert served.process.registry.decode(record.value, record.headers) == Greeted(name="ada", greeting="hello ada")
@@ -55,6 +56,7 @@ async def test_errors_have_the_format_of_lambda_and_do_not_end_the_gateway(serve
         ("unruly", {"name": "stop"}, "RuntimeError", "StopIteration"),
         ("unruly", {"name": "mute"}, "SilentError", "no message"),
         ("greet", {"name": "nobody"}, "PermanentError", "nobody is there"),
+        ("greet", {"name": "cut"}, "PermanentError", "cut \ud83d"),
         ("greet", {"name": "later"}, "TemporaryError", "not now"),
         ("echo", "sleep", "Sandbox.Timedout", ""),
         ("echo", "fail", "ValueError", "a bad event"),
@@ -105,6 +107,8 @@ async def test_invalid_invocations_have_the_errors_of_lambda(served: Served) -> 
     for payload in (b"{", b'"\xff"', b"[" * 200_000):
         await served.refused("InvalidRequestContentException", FunctionName="echo", Payload=payload)
     await served.refused("InvalidRequestContentException", FunctionName="echo", ClientContext="no base64")
+    above_a_record = json.dumps({"name": "x" * 1_100_000}).encode()
+    await served.refused("InvalidRequestContentException", FunctionName="greet", Payload=above_a_record)
     large = b'"' + b"x" * (6 * 1024 * 1024) + b'"'
     await served.refused("RequestTooLargeException", FunctionName="echo", Payload=large)
     most = b'"' + b"x" * (1024 * 1024 - 2) + b'"'
