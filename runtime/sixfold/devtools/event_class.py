@@ -12,6 +12,8 @@ from typing import Any
 from sixfold_events.event import type_name
 
 _NO_NAME = re.compile(r"\W+")
+_NO_KEY = re.compile(r'["\\\x00-\x1f]')
+"""msgspec refuses a field whose name has one of these characters. The class omits such a key."""
 _WORDS = re.compile(r"[A-Z]+(?=[A-Z][a-z])|[A-Z]?[a-z0-9]+|[A-Z]+|\d+")
 _PRIMITIVES = {
     "string": "str",
@@ -72,7 +74,7 @@ def from_json(samples: Sequence[Mapping[str, Any]], topic: str, key: str = "") -
 
 def _record_of(samples: Sequence[Mapping[str, Any]], name: str) -> dict[str, Any]:
     fields = []
-    for field in dict.fromkeys(each for sample in samples for each in sample):
+    for field in dict.fromkeys(each for sample in samples for each in sample if not _NO_KEY.search(each)):
         values = [sample.get(field) for sample in samples]
         inner = "".join(word.capitalize() for word in _WORDS.findall(field)) or "Item"
         found = _type_of([value for value in values if value is not None], f"{name}{inner}")
@@ -133,13 +135,18 @@ class _Module:
         name = _class_name(schema["name"])
         self._named[_short(schema["name"])] = name
         fields = schema["fields"]
-        python = {field["name"]: _field_name(field["name"]) for field in fields}
+        python: dict[str, str] = {}
+        for field in fields:
+            chosen = _field_name(field["name"])
+            while chosen in python.values():
+                chosen = f"{chosen}_{len(python)}"
+            python[field["name"]] = chosen
         rename = "camel" if all(_camel(python[each]) == each for each in python) else ""
         rename = "" if all(python[each] == each for each in python) else rename
         lines = []
         for field in fields:
             changed = python[field["name"]] != field["name"] and not rename
-            lines.append(self._field(field, python[field["name"]], f'name="{field["name"]}"' if changed else ""))
+            lines.append(self._field(field, python[field["name"]], f"name={_quoted(field['name'])}" if changed else ""))
         options = [f'rename="{rename}"'] if rename else []
         if outermost:
             base = "Event"
@@ -186,14 +193,22 @@ class _Module:
         if kind == "map":
             return f"dict[str, {self._hint(schema['values'])}]"
         if logical == "decimal" and kind == "bytes":
-            return f"Annotated[Decimal, Field(precision={schema['precision']}, scale={schema.get('scale', 0)})]"
+            precision, scale = int(schema["precision"]), int(schema.get("scale", 0))
+            return f"Annotated[Decimal, Field(precision={precision}, scale={scale})]"
         if kind in ("enum", "fixed"):
             symbols = ", ".join(map(json.dumps, schema.get("symbols", ())))
-            options = f'name="{_short(schema["name"])}"' + (f", size={schema['size']}" if kind == "fixed" else "")
+            options = f"name={_quoted(_short(schema['name']))}" + (
+                f", size={int(schema['size'])}" if kind == "fixed" else ""
+            )
             plain = "bytes" if kind == "fixed" else f"Literal[{symbols}]"
             self._named[_short(schema["name"])] = hint = f"Annotated[{plain}, Field({options})]"
             return hint
         return _LOGICAL.get(logical or "") or self._hint(kind)
+
+
+def _quoted(text: str) -> str:
+    """Returns `text` as a string literal. Names come from records and schemas that anybody may have written."""
+    return json.dumps(text, ensure_ascii=False)
 
 
 def _short(name: str) -> str:
@@ -201,7 +216,8 @@ def _short(name: str) -> str:
 
 
 def _class_name(name: str) -> str:
-    return _NO_NAME.sub("", _short(name)) or "Record"
+    found = _NO_NAME.sub("", _short(name))
+    return found if found.isidentifier() else f"Record{found}"
 
 
 def _field_name(name: str) -> str:

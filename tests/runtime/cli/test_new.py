@@ -53,6 +53,14 @@ def test_the_class_of_json_samples_reads_all_of_them() -> None:
         assert event.at.year == 2014
 
 
+def test_unusual_names_give_a_valid_class_and_never_become_code() -> None:
+    sample = {"名": 1, "姓": 2, 'a "quoted" key': 3}
+    cls = event_of(event_class.from_json([sample], "2024.orders"), "Record2024Orders")
+    assert json_format.codec(cls).decode_own(json.dumps(sample).encode()) == cast("Any", cls)(field=1, field_1=2)
+    source = event_class.from_avro({"name": "A", "fields": [{"name": 'a"b', "type": "int"}]}, "a")
+    assert 'name="a\\"b"' in source
+
+
 def test_the_class_of_an_avro_schema_writes_what_its_owner_reads() -> None:
     """The schema of the class is the owner's, but for names of records."""
     cls = event_of(event_class.from_avro(JAVA, "shop.orders"), "OrderPlaced")
