@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import datetime
+from unittest import mock
 
 import pytest
 from tests.dashboard import shop
@@ -14,7 +15,8 @@ from tests.support.records import make
 from tests.support.waiting import eventually
 
 from sixfold import Context, PermanentError
-from sixfold.bus.base import Bus, NewRecord, Record
+from sixfold.bus.base import Bus, BusUnavailableError, NewRecord, Record
+from sixfold.dashboard import panels
 from sixfold.function import AnyFunction, Function
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
@@ -59,3 +61,15 @@ async def test_its_events_rows_and_timers_are_shown_and_clicks_redrive_once(
         discard = {"action": offered(await shown(page, "#1"))["Discard all"]}
         (await send(system, "POST", f"pages/{page}", operator, discard)).raise_for_status()
         await shown(page, "'rows': []")
+
+
+async def test_an_old_reading_is_not_shown_for_ever_while_the_bus_is_down(monkeypatch: pytest.MonkeyPatch) -> None:
+    process, context = mock.MagicMock(), mock.Mock(**{"monitor.now": mock.AsyncMock(return_value=([], {}))})
+    inventory, readings = panels.Inventory(process), [panels.Reading({}, {}, {}), *[BusUnavailableError("down")] * 3]
+    monkeypatch.setattr(inventory, "_read", mock.AsyncMock(side_effect=readings))
+    for now_s in (0, 40):
+        process.clock.monotonic.return_value = now_s
+        await inventory.read(context)
+    process.clock.monotonic.return_value = 80
+    with pytest.raises(BusUnavailableError):
+        await inventory.read(context)

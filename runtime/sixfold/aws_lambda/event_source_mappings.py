@@ -42,8 +42,8 @@ from sixfold_events.types.aws_lambda import EventSourceMappingChanged
 # settings. Its consumer group keeps its offsets.
 
 CONCURRENCY = 8
-"""Maximum number of batches that a mapping handles at once, each from another partition. If the function's own
-concurrency is higher, that value applies."""
+"""Maximum number of batches that a mapping handles at once. If the function's own concurrency is higher, that value
+applies."""
 ATTEMPTS_WITH_DESTINATION = 10
 """Maximum attempts for a mapping that has an on-failure destination but no limit of its own, as on Lambda."""
 UNLIMITED = 2**31
@@ -199,6 +199,7 @@ class _Running:
                 await runner.create_topics(self._process.require_bus(), [self._made])
                 counters.halted = ""
                 await self._run.run(self._stopping)
+                await self._stopping.wait()  # a halted mapping stays in the reports
                 return
             except BusError as error:
                 wait_s = AGAIN_S

@@ -41,7 +41,7 @@ _PATIENCE_S = 0.02
 """How long a page waits for a new reading before it shows the previous one."""
 _FIRST_VIEW_S = 1.0
 _READING_S_MAX = 60.0
-"""Maximum age of a reading that is shown. A reading gets this old only while no page is open."""
+"""Maximum age of a reading that is shown. A reading gets this old while no page is open, or the bus is down."""
 _INVOKER = "lambda.invoke"
 """The framework's function that runs in the same process as a user's functions."""
 YOURS = "yours"
@@ -77,6 +77,8 @@ class Inventory:
         self._process = process
         self._reading: Reading | None = None
         self._read_s = 0.0
+        """Time of the last attempt to read."""
+        self._succeeded_s = 0.0
         self._starting = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
 
@@ -84,9 +86,10 @@ class Inventory:
         """Returns a cached snapshot of the functions and topics. Starts to refresh the cache if it is too old."""
         async with self._starting:
             now_s = self._process.clock.monotonic()
-            if self._reading is None or now_s - self._read_s > max(_READING_S_MAX, 2 * self._age_s_max()):
+            if self._reading is None or now_s - self._succeeded_s > max(_READING_S_MAX, 2 * self._age_s_max()):
                 # The first view must be fast, so it shows the monitor's last result. The next update reads anew.
                 self._reading = await self._read(context, context.monitor.stale() or (await context.monitor.now())[0])
+                self._succeeded_s = self._process.clock.monotonic()
                 self._read_s = now_s - self._age_s_max() + (_FIRST_VIEW_S if self._age_s_max() > FRESH_S else 0.0)
         if self._task is None and self._process.clock.monotonic() - self._read_s >= self._age_s_max():
             self._task = asyncio.create_task(self._renew(context), name="dashboard inventory")
@@ -100,6 +103,7 @@ class Inventory:
         try:
             with contextlib.suppress(errors.SixfoldError, TimeoutError):  # pages that read the bus show the error
                 self._reading = await self._read(context, (await context.monitor.now())[0])
+                self._succeeded_s = self._process.clock.monotonic()
         finally:
             self._task, self._read_s = None, self._process.clock.monotonic()
 

@@ -20,6 +20,7 @@ from sixfold.aws_lambda import api, event_source_mappings
 from sixfold.aws_lambda.event_source_mappings import EventSourceMappingRunner, function_of
 from sixfold.bus import NewRecord, TopicSpec
 from sixfold.bus.base import EARLIEST, LATEST, Start
+from sixfold.errors import DeclarationError
 from sixfold.gateway.aws import parser, service, validation
 from sixfold.gateway.aws.service import AwsError
 from sixfold.worker import dead_letters, runner
@@ -219,3 +220,13 @@ async def test_a_mapping_that_cannot_start_says_why_and_is_retried(
             await eventually(lambda: counters and "OSError: no space" in counters[0].halted, "its state has the error")
         await eventually(told, "it handles the record")
         assert not counters[0].halted
+
+
+async def test_a_halted_mapping_stays_in_the_reports(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    await served.bus.create_topics([TopicSpec(name="orders", partitions=1)])
+    monkeypatch.setattr(runner, "Worker", worker := mock.Mock(side_effect=DeclarationError("no module")))
+    await served.call(CREATE, FunctionName="worked", **BODY)
+    async with working(served):
+        await eventually(lambda: worker.called, "it halts")
+        counters = (await served.process.resources.get(runner.RunningFunctions)).counters
+        assert [each.halted for each in counters] == ["no module"]
