@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import datetime
+import json
 import os
 import stat
 from pathlib import Path
@@ -11,10 +12,12 @@ from typing import IO, Any
 from unittest import mock
 
 import pytest
+from msgspec.structs import replace
 from tests.runtime.sample_events import Bill, batched
 from tests.support.waiting import deliver, eventually
 
-from sixfold import Context, Event, Function, PermanentError, function
+from sixfold import Context, Event, Function, PermanentError, function, publisher
+from sixfold import clock as clocks
 from sixfold.bus import NewRecord, Record, TopicPartition
 from sixfold.devtools import recording, replay
 from sixfold.devtools.dry_run import DryRun
@@ -76,6 +79,22 @@ async def test_replay_finds_no_difference_in_the_same_version_and_shows_changed_
     assert {each.what for each in changed} == {"outputs", "timers"}
 
 
+async def test_replay_of_late_records_finds_no_difference() -> None:
+    """Their producer's clock went back, and a timer was set long after the record's time."""
+    async with Harness(summing()) as harness:
+        for cents, at_ms in ((3, 2000), (5, 1000)):
+            record = publisher.record_of(Paid(who="a", cents=cents), source="/test", clock=harness.clock)
+            await deliver(harness, replace(record, timestamp_ms=clocks.now_ms(harness.clock) - 9000 + at_ms))
+        found = await captured(harness, summing())
+    assert await differ(found, summing()) == ([], 2)
+
+
+def test_a_structured_cloudevent_has_the_id_in_its_body() -> None:
+    value = json.dumps({"specversion": "1.0", "id": "e-1", "source": "/x", "type": "paid", "data": {}}).encode()
+    headers: Any = [("content-type", b"application/cloudevents+json")]
+    assert recording.id_of(Record("paid", 0, 0, 0, None, value, headers)) == "e-1"
+
+
 async def test_replay_shows_changed_outputs_rows_and_errors() -> None:
     async with Harness(summing()) as harness:
         await deliver(harness, Paid(who="a", cents=3), Paid(who="a", cents=-1))
@@ -120,6 +139,9 @@ async def test_a_recording_of_a_topic_is_compared_with_a_file(tmp_path: Path) ->
     assert replay.with_expected(expected, await replay.replay(found, summing(), REGISTRY)) == []
     changed = replay.with_expected(expected, await replay.replay(found, summing(factor=2, delay_s=1), REGISTRY))
     assert {each.what for each in changed if each.where} == {"outputs", "tables", "timers"}
+    done.rows["tuples/0"] = {"a": (1, 2)}
+    replay.write(path, replay.expectation("summing", done))
+    assert replay.with_expected(replay.read(path), done) == []
     path.write_text("{}")
     with pytest.raises(replay.ExpectationError, match="replace it with --update"):
         replay.read(path)

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import heapq
+import itertools
 import os
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator, Mapping, Sequence
@@ -272,7 +274,7 @@ async def capture(
                 raise CaptureError(f"the capture exceeds {BYTES_MAX:,} bytes; record fewer records with --count")
             if len(found) >= count:
                 break
-    found.sort(key=lambda record: (record.timestamp_ms, record.topic, record.partition, record.offset))
+    found = _by_time(found)
     captured_ms = clocks.now_ms(process.clock)
     committed: Mapping[TopicPartition, int] = {}
     rows: list[Row] = []
@@ -291,6 +293,13 @@ async def capture(
         letters=letters,
         rows=rows,
     )
+
+
+def _by_time(records: Iterable[base.Record]) -> list[base.Record]:
+    """Merges the partitions by time. Each keeps its order, although producers may give a later record an earlier time."""
+    ordered = sorted(records, key=lambda each: (each.topic, each.partition, each.offset))
+    partitions = [list(same) for _, same in itertools.groupby(ordered, key=lambda each: (each.topic, each.partition))]
+    return list(heapq.merge(*partitions, key=lambda each: each.timestamp_ms))
 
 
 async def moment(
@@ -327,7 +336,7 @@ def is_output(record: base.Record, function: str) -> bool:
 
 def id_of(record: base.Record) -> str:
     """Returns the event id of `record`, or `TOPIC-PARTITION-OFFSET` if it has none."""
-    found = cloudevents.attributes_of(record.headers).id
+    found = cloudevents.attributes_of(record.headers, record.timestamp_ms, record.value).id
     return found or f"{record.topic}-{record.partition}-{record.offset}"
 
 

@@ -14,9 +14,10 @@ from __future__ import annotations
 import asyncio
 import enum
 import heapq
+import operator
 import tempfile
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -320,15 +321,17 @@ def read(path: Path) -> Expectation:
 def with_expected(expected: Expectation, replay: Replay) -> list[Difference]:
     """Compares `replay` with expected results: each record's outcome, then the final rows and timers."""
     found: list[Difference] = []
-    for where in dict.fromkeys([*expected.records, *replay.outcomes]):
-        old, new = expected.records.get(where), replay.outcomes.get(where)
+    # As in the file, where a tuple is a list and NaN is null.
+    actual = msgspec.json.decode(msgspec.json.encode(expectation(expected.function, replay)), type=Expectation)
+    for where in dict.fromkeys([*expected.records, *actual.records]):
+        old, new = expected.records.get(where), actual.records.get(where)
         if old is None or new is None:
             found.append(_difference(where, "record", [] if old is None else [old], [] if new is None else [new]))
             continue
         for name in dry_run.Outcome.__struct_fields__:
             found += _compared(where, name, _list(getattr(old, name)), _list(getattr(new, name)))
-    found += _rows(expected.rows, replay.rows)
-    return found + _compared("", "timers", expected.timers, replay.timers)
+    found += _rows(expected.rows, actual.rows)
+    return found + _compared("", "timers", expected.timers, actual.timers)
 
 
 def with_recorded(capture: recording.Recording, replay: Replay, registry: TypeRegistry) -> tuple[list[Difference], int]:
@@ -380,8 +383,13 @@ def _end(capture: recording.Recording, replay: Replay, registry: TypeRegistry) -
     found = {name: each for name, each in replay.rows.items() if int(name.rpartition("/")[2]) in after}
     differences = _rows(rows, found)
     if after and not others:
-        differences += _compared("", "timers", pending(waiting, registry), replay.timers)
+        differences += _compared("", "timers", pending(waiting, registry), replay.timers, _is_same_timer)
     return differences
+
+
+def _is_same_timer(recorded: dict[str, Any], replayed: dict[str, Any]) -> bool:
+    """The recorded timer may be later: its delay began when the record was handled, not at the record's time."""
+    return recorded["at"] >= replayed["at"] and {**recorded, "at": replayed["at"]} == replayed
 
 
 def _rows(expected: dict[str, dict[str, Any]], found: dict[str, dict[str, Any]]) -> list[Difference]:
@@ -395,15 +403,21 @@ def _rows(expected: dict[str, dict[str, Any]], found: dict[str, dict[str, Any]])
     return differences
 
 
-def _compared(where: str, what: str, expected: Sequence[Any], found: Sequence[Any]) -> list[Difference]:
+def _compared(
+    where: str,
+    what: str,
+    expected: Sequence[Any],
+    found: Sequence[Any],
+    is_same: Callable[[Any, Any], bool] = operator.eq,
+) -> list[Difference]:
     """Returns the items that are only in `expected` or only in `found`, as one difference.
 
     Their order is ignored, because outputs go to several topics.
     """
     left, extra = list(expected), []
     for each in found:
-        if each in left:
-            left.remove(each)
+        if (index := next((index for index, old in enumerate(left) if is_same(old, each)), None)) is not None:
+            del left[index]
         else:
             extra.append(each)
     return [_difference(where, what, left, extra)] if left or extra else []

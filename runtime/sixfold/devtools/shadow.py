@@ -138,6 +138,8 @@ class Shadow:
             while not stopping.is_set() and not self._is_enough(count):
                 if len(self._pending) < PENDING_MAX:
                     await self._take(records, rehearsal)
+                else:
+                    await self._process.clock.sleep(FETCH_S)
                 handled = await self._bus.committed(self._running.name)
                 if results:
                     await self._read(outputs, results)
