@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import datetime
 from collections.abc import Awaitable, Callable
 from typing import Any, cast
+from unittest import mock
 
 import pytest
 from tests.runtime.sample_events import Bill, Order, batched, billing, orders
@@ -52,6 +54,12 @@ async def test_a_handler_that_emits_what_it_did_not_declare_stops_its_function_a
             await harness.until_idle()
         assert await harness.dead_letters(declared) == []
         assert sum((await harness.bus.lag("undeclared", ["shop.orders"])).values()) == 1
+
+
+async def test_the_harness_raises_the_error_of_a_worker_that_cannot_be_created() -> None:
+    failing = mock.patch("sixfold.worker.runner.Worker", side_effect=DeclarationError("wrong"))
+    with failing, pytest.raises(DeclarationError, match="wrong"):
+        await asyncio.wait_for(Harness(single).__aenter__(), 30)
 
 
 RETRY = Retry(attempts_max=100, backoff_s=0.1)

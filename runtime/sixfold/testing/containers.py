@@ -9,6 +9,7 @@ import asyncio
 import socket
 import tempfile
 from collections.abc import Sequence
+from concurrent import futures
 from pathlib import Path
 from typing import Any, Self
 
@@ -83,7 +84,9 @@ class KafkaContainer(DockerContainer):
         """Starts the broker and creates the topics."""
         super().start()
         if functions := [function for app in self._apps for function in app.functions]:
-            asyncio.run(self._create(list(topics.required_topics(functions, {}, {}).values())))
+            specs = list(topics.required_topics(functions, {}, {}).values())
+            with futures.ThreadPoolExecutor(1) as thread:  # the caller may be a coroutine
+                thread.submit(asyncio.run, self._create(specs)).result()
         return self
 
     async def _create(self, specs: Sequence[TopicSpec]) -> None:

@@ -3,8 +3,9 @@
     async with Harness(accept, faults=Faults(seed=7, duplicate=0.1, crash_before_commit=0.05)) as harness:
         ...
 
-Whether a fault happens depends only on the seed and the record's position, not on the order of calls. So the same seed
-gives the same faults in each run, and a failure can be replayed. `Chaos.met` lists the faults that happened.
+Whether a fault happens depends only on the seed and the record's position, not on the order of calls. For
+`duplicate`, the number of records published before it takes the place of the position. So the same seed gives the same
+faults in each run, and a failure can be replayed. `Chaos.met` lists the faults that happened.
 """
 
 from __future__ import annotations
@@ -46,7 +47,8 @@ class Faults:
 
     seed: int = 0
     duplicate: float = 0.0
-    """Per record published by the test: it is stored twice with the same event id, as after a producer's retry."""
+    """Per record published with `Bus.publish`, by the test or by a handler itself; not for emitted events. The record is
+    stored twice with the same event id, as after a producer's retry."""
     crash_before_commit: float = 0.0
     """Per record: the worker crashes just before it commits this record. Nothing is committed and handlers are
     cancelled."""

@@ -196,7 +196,15 @@ class Harness:
         await runner.create_topics(self.bus, self._functions)
         await announcements.announce(self.process.require_bus(), self.process.registry.classes.values(), self.clock)
         self.start()
-        await asyncio.gather(*(run.started.wait() for run in self._runs if not run.function.topic_patterns))
+        for run, task in zip(self._runs, self._tasks, strict=True):
+            if run.function.topic_patterns:
+                continue
+            started = asyncio.create_task(run.started.wait())
+            await asyncio.wait((started, task), return_when=asyncio.FIRST_COMPLETED)
+            started.cancel()
+            if run.bug is not None and not run.started.is_set():
+                await self.__aexit__(None, None, None)
+                raise run.bug
         return self
 
     async def __aexit__(
@@ -345,7 +353,7 @@ class Harness:
     async def table_rows(self, function: AnyFunction, name: str) -> dict[bytes, bytes]:
         """Returns all stored rows of the function's table `name`, from all partitions, as undecoded bytes."""
         rows: dict[bytes, bytes] = {}
-        for topic in function.sources:
+        for topic in function.sources_among(await self.bus.topics()):
             for number in range((await self.bus.topics())[topic].partitions):
                 async with self.bus.assign([TopicPartition(topic, number)], group=function.name) as consumer:
                     rows.update(await consumer.scan_rows(name, number))
