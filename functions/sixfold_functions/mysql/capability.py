@@ -31,7 +31,7 @@ capability = Capability(
             run=f"{_SERVICES}:run_server",
             summary="One MariaDB of a database, with its binlog server and, on the primary, the recorder",
             options=("database", "server"),
-            settings=("host", *_KMS),
+            settings=("host", "backup-url", *_KMS),
             instances=(),
             current=f"{_SERVICES}:servers",
         ),

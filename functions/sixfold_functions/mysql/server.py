@@ -19,6 +19,7 @@ from sixfold_functions.mysql.member import REPORT_S, Member, first
 from sixfold_functions.mysql.replication import protocol
 from sixfold_functions.mysql.replication.binlog import START, Gtid
 from sixfold_functions.mysql.replication.recorder import Recorder
+from sixfold_functions.volume import client as volumes
 
 ADMIN = "admin"
 """The user of applications. It cannot turn the binlog or semi-synchronous commits off."""
@@ -92,6 +93,12 @@ class Server:
             raise DatabaseError(
                 f"the volume {member.log.volume} is empty, but this server has transactions; "
                 f"restore the volume, or delete {engine.data} to begin with an empty database"
+            )
+        backup = volumes.Backup(self._process, member.database.volume)
+        if has_files and not await backup.all() and (await member.log.find(START))[1].sequence:
+            raise DatabaseError(
+                f"expected a snapshot in {(await backup.window()).url}, because the start of the log is deleted, but "
+                "found none; name the store of the database's backup with --backup-url"
             )
         member.update(message="makes its files from the newest snapshot")
         with engine.replacing() as data:

@@ -39,15 +39,15 @@ class Snapshots:
     """Stores, lists, reads and deletes the snapshots in the backup of `volume`.
 
     A snapshot is the state that a program has built from the volume's records up to an LSN. `url` is the location of
-    the backup; by default that of the system. If the backup is encrypted, `save` and `read` wait for KMS. All methods
-    raise StoreError.
+    the backup; by default the process's option `backup-url`, or else that of the data directory. If the backup is
+    encrypted, `save` and `read` wait for KMS. All methods raise StoreError.
     """
 
     def __init__(self, process: Process, volume: str = placement.DEFAULT_VOLUME, url: str | None = None) -> None:
         topics.check_name(volume)
         self.volume = volume
         self._process = process
-        self._url = url
+        self._url = url or process.options.get("backup-url")
 
     async def _archive(self, volume: str) -> archive.Archive:
         store = object_store.open_store(self._url or settings.backup_urls(self._process.data_dir)[-1])

@@ -209,9 +209,13 @@ async def test_after_a_crash_a_server_refuses_an_empty_volume_and_names_the_file
     monkeypatch.setattr("sixfold_functions.mysql.backup.snapshots.unpack_newest", mock.AsyncMock(return_value=True))
     member, folder = mock.Mock(), tmp_path / "mysql/shop/servers/a"
     member.configure_mock(name="a", **{"database.name": "shop", "process.data_dir": tmp_path})
-    member.log.find = mock.AsyncMock(side_effect=[(0, START), (9, gtid(3))])
+    member.database.volume, member.process.options = "mysql-shop", {"backup-url": (tmp_path / "other").as_uri()}
+    ends = [(9, gtid(3)), (5, gtid(2)), (9, gtid(3)), (0, START)]  # the end of the log and its start, twice
+    member.log.find = mock.AsyncMock(side_effect=[(0, START), *ends])
     (folder / "data/sixfold").mkdir(parents=True)
     with pytest.raises(DatabaseError, match=r"is empty, but .* restore the volume, or delete"):
+        await Server(member, mock.Mock())._make_anew()
+    with pytest.raises(DatabaseError, match=r"expected a snapshot in file:.*/other.*--backup-url"):
         await Server(member, mock.Mock())._make_anew()
     await Server(member, mock.Mock())._make_anew()
     assert (Path(member.logger.warning.call_args.kwargs["folder"]) / "sixfold").is_dir()

@@ -1,6 +1,7 @@
 """The cycle that checks a database's backup by restoring it, and stores the result as the next snapshot.
 
-A cycle reads only the object store, so it puts no load on the servers or the storage nodes.
+A cycle restores from the object store, so it puts no load on the servers. To store the snapshot, it needs one storage
+node.
 """
 
 from __future__ import annotations
