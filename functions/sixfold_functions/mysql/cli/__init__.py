@@ -277,6 +277,7 @@ def delete(
     """
 
     async def run() -> None:
+        topics.check_name(name)  # an empty name would select the only database
         async with base.process(ctx) as process:
             bus, database = process.require_bus(), await topics.definition(process, name)
             if not yes and not typer.confirm(f"Delete the database {database.name} with all its data?", err=True):

@@ -136,7 +136,12 @@ class _Description:
         for index in self._of(code):
             count, at = read_length(data, at)
             members, at = _strings(data, at, count)
-            found[index] = list(map(columns.text_decoder(self._collations[index]), members))
+            try:
+                found[index] = list(map(columns.text_decoder(self._collations[index]), members))
+            except UnicodeDecodeError as error:
+                raise RowError(
+                    f"expected text as the members of column {self.names[index]}, found {error.object!r}; change its type"
+                ) from None
         return found
 
     def column(self, index: int) -> tuple[Kind, Reader]:
