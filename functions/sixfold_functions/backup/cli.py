@@ -63,8 +63,14 @@ def start(
     ctx: typer.Context,
     url: Url,
     retention_days: Annotated[
-        int, typer.Option(min=1, max=settings.RETENTION_DAYS_MAX, help="How far back a restore can go.")
-    ] = settings.RETENTION_DAYS,
+        int | None,
+        typer.Option(
+            min=1,
+            max=settings.RETENTION_DAYS_MAX,
+            help="How far back a restore can go.",
+            show_default=f"{settings.RETENTION_DAYS}, or as before",
+        ),
+    ] = None,
     as_json: output.JsonOption = False,
 ) -> None:
     """Turn the backup on. Returns after the first full copy, or at once if the system does not run.
@@ -75,12 +81,13 @@ def start(
     output.show(shown, as_json=as_json, render=lambda: f"{_status_text(shown)}\n{_VOLUMES_NOTE}")
 
 
-async def _start(data_dir: Path, url: str, retention_days: int) -> Shown:
+async def _start(data_dir: Path, url: str, retention_days: int | None) -> Shown:
     url = object_store.open_store(url).url
     before = settings.read(data_dir)
     if before is not None and before.url != url:
         raise errors.UsageError(f"the backup goes to {before.url}; run `sixfold backup stop` first")
     chosen = before or settings.Settings(url=url, started_ms=clocks.now_ms(_CLOCK))
+    retention_days = retention_days or chosen.retention_days
     await asyncio.to_thread(_check_place, data_dir, url, is_new=before is None)
     await control.remove(data_dir, _SERVICE)
     settings.write(data_dir, msgspec.structs.replace(settings.read(data_dir) or chosen, retention_days=retention_days))

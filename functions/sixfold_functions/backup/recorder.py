@@ -8,12 +8,14 @@ encrypts.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from typing import NamedTuple
 
 import msgspec
 
 from sixfold import bus as buses
 from sixfold import clock as clocks
+from sixfold import errors
 from sixfold.bus import changes
 from sixfold.process import Process
 from sixfold_functions.backup import archive, journal, volumes
@@ -71,6 +73,8 @@ class Recorder:
         self.generation = generation
         self.abandoned = False
         """Set this to stop the thread of a cancelled `collect`."""
+        self.unused_packs: list[str] = []
+        """Uploaded packs that no restore point names. Clear it before a point is stored."""
         self._process = process
         self._vault = vault
         self._archive = kept
@@ -93,6 +97,13 @@ class Recorder:
         taken = Collected(self._packs, self._changes, self._new_positions, self._scanner.take_stamps())
         self._packs, self._changes, self._new_positions, self._size_bytes = [], [], {}, 0
         return taken
+
+    async def discard(self) -> bool:
+        """Deletes the unused packs after an error, as far as the store allows. Returns whether there were any."""
+        with contextlib.suppress(errors.SixfoldError, OSError):
+            for name in list(self.unused_packs):
+                await asyncio.to_thread(self._archive.store.delete, name)
+        return bool(self.unused_packs)
 
     async def collect(self) -> Cut:
         """Collects all changes of the bus and the files for the next restore point. Raises SixfoldError and OSError."""
@@ -142,6 +153,7 @@ class Recorder:
             self._size_bytes += sum(len(row.key) + len(row.value or b"") + _CHANGE_BYTES for row in change.page.rows)
         if self._size_bytes >= PACK_BYTES:
             self._packs.append(self._archive.add_pack(self.generation, self._changes))
+            self.unused_packs.append(self._packs[-1])
             self._changes, self._size_bytes = [], 0
 
 

@@ -11,6 +11,7 @@ import asyncio
 import collections
 import contextlib
 import hashlib
+import itertools
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -37,6 +38,8 @@ HOUSEKEEPING_MS = 600_000
 DELAY_S = 0.15
 """A point is made this long after each full second, so that volumes have time to announce their durable LSNs."""
 RETRY_S = 3.0
+RETRY_S_MAX = 300.0
+"""The wait doubles up to this time while attempts fail after they have uploaded data."""
 LAST_POINT_S = 3.0
 """Time limit for the last restore point when the service stops."""
 _WAITING_MAX = 3600
@@ -99,6 +102,10 @@ class Writer:
         if self._housekeeping is not None:
             self._housekeeping.cancel()
             await asyncio.gather(self._housekeeping, return_exceptions=True)
+
+    async def discard(self) -> bool:
+        """Deletes uploads that no restore point names. Call it after `close`. Returns whether there were any."""
+        return any([await each.discard() for each in (self._recorder, self._next) if each is not None])
 
     async def step(self) -> Point | None:
         """Stores and returns a new restore point with all changes since the last one; None if none was needed."""
@@ -168,6 +175,7 @@ class Writer:
         journal.append(data_dir, entry)
         if cut.root_file != self._root_file or entry.is_base:
             self.archive.add_root(cut.root_file)
+        recorder.unused_packs.clear()  # the point may be stored in spite of an error
         if not self.archive.add_point(sequence, data):
             raise OtherWriterError(self._settings.url)
         if self._settings.takes_over_after:
@@ -218,6 +226,7 @@ class Writer:
                 await self._next.collect()
                 self._is_next_ready = True
             except (errors.SixfoldError, OSError) as error:
+                await self._next.discard()
                 self._next, self.warning = None, f"the daily full copy failed: {error}"
                 _log.warning("the daily full copy failed", action="backup.generation.failed", error=str(error))
 
@@ -238,6 +247,7 @@ class BackupService:
         self._open_store = open_store
         self._writer: Writer | None = None
         self._url = ""
+        self._retry_s = RETRY_S
         self._waiting: collections.deque[_Waiting] = collections.deque(maxlen=_WAITING_MAX)
         self._volumes: list[volume_client.VolumeBackup] = []
 
@@ -249,17 +259,21 @@ class BackupService:
             is_done = await self.step()
             if is_last:
                 return
-            await clock.sleep((0 if is_done else RETRY_S) + 1 - (clock.now() - DELAY_S) % 1)
+            await clock.sleep((0 if is_done else self._retry_s) + 1 - (clock.now() - DELAY_S) % 1)
 
     async def step(self) -> bool:
         """Backs up what has changed. If that fails, writes the error to the service's status and returns False."""
         try:
             await self._step()
+            self._retry_s = RETRY_S
         except (errors.SixfoldError, OSError) as error:
             if str(error) != self.status.problem:
                 _log.error("the backup failed; retrying", action="backup.failed", error=str(error))
             self.status = msgspec.structs.replace(self.status, problem=str(error))
+            writer = self._writer
             await self.close()
+            has_uploaded = writer is not None and await writer.discard()
+            self._retry_s = min(2 * self._retry_s, RETRY_S_MAX) if has_uploaded else RETRY_S
         with contextlib.suppress(OSError):  # the status then shows an older second
             settings.write_status(self._process.data_dir, self.status)
         return not self.status.problem
@@ -282,7 +296,9 @@ class BackupService:
         if self._url and self._waiting and self._behind(self._waiting[-1]):
             self._volumes = await asyncio.to_thread(volume_client.volume_backups, self._url)
         latest_ms = self.status.latest_ms
-        while self._waiting and not self._behind(self._waiting[0]):
+        # A point with the lost records of a deleted volume is never reached. It must not hold up the later ones.
+        unreached = sum(1 for _ in itertools.takewhile(self._behind, reversed(self._waiting)))
+        while len(self._waiting) > unreached:
             latest_ms = self._waiting.popleft().at_ms
         self.status = settings.Status(
             earliest_ms=max(

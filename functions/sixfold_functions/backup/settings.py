@@ -77,6 +77,6 @@ def write_status(data_dir: Path, status: Status) -> None:
 
 
 def age_s(settings: Settings, status: Status, now_ms: int) -> float:
-    """Returns the seconds since the newest restore point, or since the backup was started if it has none yet."""
+    """Returns the seconds since the last backed-up second, or since the backup was started if there is none yet."""
     # After the clock was set back, that second is in the future and says nothing.
     return abs(now_ms - (status.latest_ms or settings.started_ms)) / 1000

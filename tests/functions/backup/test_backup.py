@@ -13,6 +13,7 @@ import shutil
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from examples.demo.system import Shell, StepError
@@ -29,7 +30,19 @@ from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.git import GitPushed
 from sixfold_events.types.volume import VolumeDurableAdvanced
-from sixfold_functions.backup import archive, inventory, keys, metrics, restore, scanner, service, settings, volumes
+from sixfold_functions.backup import (
+    archive,
+    cli,
+    inventory,
+    journal,
+    keys,
+    metrics,
+    restore,
+    scanner,
+    service,
+    settings,
+    volumes,
+)
 from sixfold_functions.backup.errors import BackupError, DamagedError
 from sixfold_functions.git.client import GitRepositories, git
 from sixfold_functions.git.push_events import PushEventPublisher
@@ -344,6 +357,17 @@ async def test_an_unprotected_root_key_never_reaches_the_store(system: System) -
     assert not await system.backup.step()
     assert "kms rotate-root" in settings.read_status(system.data_dir).problem
     assert system.objects() == []
+
+
+async def test_a_lasting_error_leaves_no_uploads_in_the_store(system: System, monkeypatch: pytest.MonkeyPatch) -> None:
+    system.write("app/large", bytes(5_000_000))
+    monkeypatch.setattr(journal, "append", mock.Mock(side_effect=OSError("no space")))
+    assert not await system.backup.step()
+    assert system.objects("packs") == []
+
+
+async def test_a_second_start_keeps_the_retention(system: System) -> None:
+    assert (await cli._start(system.data_dir, system.store.as_uri(), None)).retention_days == 2
 
 
 async def test_the_retention_deletes_old_generations_and_keeps_its_days(system: System) -> None:

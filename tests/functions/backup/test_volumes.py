@@ -168,3 +168,11 @@ async def test_a_later_volume_with_a_snapshot_does_not_prevent_a_restore(system:
     await system.step()
     assert not (await system.restored(before_ms) / "volume" / NAME).exists()
     assert (await system.restored() / "volume" / NAME).exists()
+
+
+async def test_a_deleted_volume_whose_backup_is_behind_holds_up_no_later_second(system: System) -> None:
+    await append(system, 1)
+    shutil.rmtree(system.data_dir / "backups")
+    assert not await system.step()
+    await system.bus.delete_topic(placement.topics(NAME).durable)
+    assert await system.step()
