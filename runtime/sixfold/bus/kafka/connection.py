@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 
 from aiokafka import conn
 from aiokafka import errors as kafka
+from aiokafka.protocol.metadata import MetadataRequest
 
 from sixfold import clock as clocks
 from sixfold.bus.base import (
@@ -296,8 +297,32 @@ def close_when_silent(opened: Any) -> None:
         end.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
 
+def _guard_requests(opened: Any) -> None:
+    """Patches an aiokafka connection, so that no request creates a topic by accident or ends the task that sends it.
+
+    aiokafka lets each Metadata request create the topics that it names, which brokers do by default, with their own
+    settings. And it expects OSError from a write to a connection that just broke, but uvloop raises RuntimeError.
+    """
+    if getattr(opened, "is_guarded", False):
+        return
+    send = opened.send
+
+    def guarded(request: Any, **options: Any) -> Any:
+        if type(request) is MetadataRequest:
+            request._allow_auto_topic_creation = False
+        try:
+            return send(request, **options)
+        except NotImplementedError:  # a kind of RuntimeError: the broker is too old for the request
+            raise
+        except RuntimeError as error:
+            opened.close(reason=conn.CloseReason.CONNECTION_BROKEN)
+            raise kafka.KafkaConnectionError(f"the connection broke: {error}") from error
+
+    opened.send, opened.is_guarded = guarded, True
+
+
 def _watch_connections(network: Any) -> None:
-    """Patches aiokafka's client `network` to detect unreachable brokers, and to pause if all brokers are down.
+    """Patches aiokafka's client `network` to guard its connections, and to pause if all brokers are down.
 
     aiokafka 0.14 has no reconnect backoff. Each request tries again after `retry_backoff_ms`, which is short to keep
     latency low. Without the pause, a few processes would use up the CPU time that a local broker needs to start.
@@ -308,6 +333,7 @@ def _watch_connections(network: Any) -> None:
         found = await connect(*arguments, **options)
         if found is not None:
             close_when_silent(found)
+            _guard_requests(found)
         elif not any(each.connected() for each in network._conns.values()):
             await asyncio.sleep(RECONNECT_S)
         return found
@@ -397,8 +423,7 @@ def _leave(task: asyncio.Task[Any]) -> None:
 def has_lost_its_group(client: Any) -> bool:
     """Whether the aiokafka consumer `client` has stopped taking part in its consumer group. It never recovers.
 
-    This happens when a connection closes during a write. aiokafka does not treat that as a Kafka error, so its task for
-    group coordination ends.
+    aiokafka's task for group coordination ends at any error that is not a Kafka error.
     """
     task = getattr(client._coordinator, "_coordination_task", None)
     return task is not None and task.done()

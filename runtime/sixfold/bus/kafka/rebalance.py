@@ -154,7 +154,9 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
                 await self._prepare(partitions)
                 break
             except FencedError:
-                return  # a further rebalance has begun and will call this again
+                # A rebalance calls this again. None has begun if a late request of another producer was the cause.
+                self._client._coordinator.request_rejoin()
+                return
             except Exception as error:
                 if not isinstance(error, BusUnavailableError):
                     self._fail(error)

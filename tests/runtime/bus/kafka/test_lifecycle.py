@@ -7,10 +7,13 @@ import socket
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 from unittest import mock
 
 import pytest
+from aiokafka import errors as kafka
+from aiokafka.protocol.metadata import MetadataRequest
 from tests.support import waiting
 
 from sixfold import clock as clocks
@@ -82,6 +85,37 @@ async def test_a_takeover_that_hangs_does_not_block_closing(tmp_path: Path, monk
     stuck.over.set()
     assert [each.result() for each in ended] == [None]
     assert stuck.cancelled
+
+
+async def test_a_takeover_that_is_fenced_asks_for_a_rebalance(tmp_path: Path) -> None:
+    member: Any = KafkaBus("127.0.0.1:1", data_dir=tmp_path, clock=clocks.SystemClock()).subscribe("g", ["orders"])
+    member._members._prepare = mock.AsyncMock(side_effect=FencedError("by a late request"))
+    member._members.watch(client := mock.Mock())
+    await member._members._take([ORDERS])
+    client._coordinator.request_rejoin.assert_called_once()
+
+
+async def watched(send: Callable[..., Any]) -> Any:
+    """A connection of a started client, whose own method `send` is the argument."""
+    opened = SimpleNamespace(send=send, close=mock.Mock(), _writer=None)
+    client = mock.AsyncMock(**{"_client._get_conn.return_value": opened})
+    await connection.start(client, NEVER_S)
+    return await client._client._get_conn(1)
+
+
+async def test_a_request_for_metadata_creates_no_topic() -> None:
+    """By default, brokers would create it with one partition and a retention of seven days."""
+    opened = await watched(lambda request: request.prepare({MetadataRequest.API_KEY: (4, 5)}))
+    assert opened.send(MetadataRequest(["orders"])).allow_auto_topic_creation is False
+
+
+async def test_a_write_to_a_broken_connection_is_a_kafka_error() -> None:
+    """Any other error ends the task of aiokafka that sent the request."""
+    opened = await watched(mock.Mock(side_effect=[NotImplementedError(), RuntimeError("the handler is closed")]))
+    for expected in (NotImplementedError, kafka.KafkaConnectionError):
+        with pytest.raises(expected):
+            opened.send(MetadataRequest([]))
+    opened.close.assert_called_once()
 
 
 async def test_a_cancelled_close_completes() -> None:
