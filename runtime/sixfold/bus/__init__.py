@@ -61,12 +61,12 @@ def open_bus(
         from sixfold.bus.embedded.bus import EmbeddedBus
 
         return EmbeddedBus(data_dir / "bus", clock=clock)
+    if "@" in url:  # do not quote the URL: error messages may be logged
+        raise errors.UsageError(
+            "the bus URL contains a user or a password, which process lists would show; set "
+            "SIXFOLD_KAFKA_USER and SIXFOLD_KAFKA_PASSWORD_FILE instead"
+        )
     if scheme == "kafka" and rest.startswith("//") and rest.strip("/"):
-        if "@" in rest:  # do not quote the URL: error messages may be logged
-            raise errors.UsageError(
-                "the bus URL contains a user or a password, which process lists would show; set "
-                "SIXFOLD_KAFKA_USER and SIXFOLD_KAFKA_PASSWORD_FILE instead"
-            )
         from sixfold.bus.kafka import settings as kafka_settings
         from sixfold.bus.kafka.bus import KafkaBus
         from sixfold.bus.kafka.settings import KafkaSettings

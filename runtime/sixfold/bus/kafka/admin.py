@@ -15,6 +15,7 @@ from aiokafka.admin import AIOKafkaAdminClient, NewPartitions, NewTopic
 from aiokafka.admin.config_resource import ConfigResource, ConfigResourceType
 from aiokafka.protocol.abstract import AbstractType
 from aiokafka.protocol.api import Request, RequestStruct, Response
+from aiokafka.protocol.commit import OffsetFetchRequest
 from aiokafka.protocol.metadata import MetadataRequest
 from aiokafka.protocol.types import Boolean, CompactArray, CompactString, Int16, Int32, Schema, TaggedFields
 
@@ -492,14 +493,27 @@ class TopicAdmin:
 
     async def committed(self, group: str) -> dict[TopicPartition, Committed]:
         """A group's committed offsets."""
-        found = await self.call(
-            "reading committed offsets", lambda client: client.list_consumer_group_offsets(group, None)
-        )
-        return {
-            TopicPartition(partition.topic, partition.partition): Committed(entry.offset, entry.metadata or "")
-            for partition, entry in found.items()
-            if entry.offset >= 0
-        }
+
+        async def ask(client: Any) -> dict[TopicPartition, Committed]:
+            return await committed_at(client, group, await client.find_coordinator(group))
+
+        return await self.call("reading committed offsets", ask)
+
+
+async def committed_at(client: Any, group: str, node: int) -> dict[TopicPartition, Committed]:
+    """Asks the broker `node`, the coordinator of `group`, for the group's committed offsets.
+
+    If the coordinator has moved or is still loading, aiokafka's own method wrongly reports a group without offsets.
+    """
+    answer = await client._send_request(OffsetFetchRequest(group, None), node)
+    found = [(topic, *entry) for topic, entries in answer.topics for entry in entries]
+    for code in filter(None, [answer.error_code, *(entry[-1] for entry in found)]):
+        raise kafka.for_code(code)(group)
+    return {
+        TopicPartition(topic, number): Committed(offset, metadata or "")
+        for topic, number, offset, metadata, _ in found
+        if offset >= 0
+    }
 
 
 def kafka_partition(partition: TopicPartition) -> Any:

@@ -249,7 +249,7 @@ async def refusal(bootstrap: str, settings: KafkaSettings, timeout_s: float) -> 
         try:
             await reach(f"[{host}]:{port}" if ":" in host else f"{host}:{port}", timeout_s, timeout_s)
         except (OSError, TimeoutError):
-            continue  # accepts connections but does not respond; use the reason found there
+            continue  # does not accept connections; try the next broker
         try:
             async with asyncio.timeout(timeout_s):
                 connection = await conn.create_conn(

@@ -270,10 +270,11 @@ class Outbox:
             left -= stored
             if not left:
                 return
-            why = await self._brokers.open(left) or "the broker did not store them"
+            problem = await self._brokers.open(left)
             if self._clock.monotonic() >= deadline_s:
+                why = problem or "the broker did not store them"
                 raise connection.unavailable(self._bootstrap, f"storing records in {topic}", why)
-            if lacking != left:
+            if problem or lacking != left:
                 await self._clock.sleep(self._settings.retry_backoff_ms / 1000)
 
     async def _ask(self, places: Collection[TopicPartition], data: bytes) -> set[TopicPartition]:

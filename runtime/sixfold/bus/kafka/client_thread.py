@@ -79,7 +79,7 @@ class ClientThread:
 class _Remote:
     """Proxy of an object that lives in the thread of the Kafka client.
 
-    Its async methods run in that thread. Its other methods run in the caller's thread, so they must change nothing.
+    Its async methods run in that thread. Its other methods run in the caller's thread, so they must be safe there.
     """
 
     def __init__(self, thread: ClientThread, target: Any) -> None:

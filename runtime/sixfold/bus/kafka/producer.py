@@ -169,6 +169,8 @@ async def _drop(producer: Any) -> None:
 
 BATCHED_RECORDS_MIN = 8
 """From this number of records per partition on, a publish builds its own batches, without a future per record."""
+FRAME_BYTES = 32
+"""Upper bound of the bytes that a batch adds to a record, and to each of its headers."""
 KEYS_CACHED = 65_536
 """Number of cached key hashes. In Python, murmur2 takes as long as the rest of a small publish."""
 
@@ -354,6 +356,24 @@ class Publisher:
                 raise validation.keyless(record.topic)
             placed.append((record, self._partition(record, topic.partitions)))
         return placed
+
+    def split(self, placed: Sequence[tuple[NewRecord, int]]) -> list[Sequence[tuple[NewRecord, int]]]:
+        """Splits the result of `place` into groups that a transaction appends one after another.
+
+        A transaction's producer builds large batches, and a broker applies a topic's size limit to the whole batch. So
+        a group has at most `small_batch_bytes`, or one record, for topics with a small limit.
+        """
+        small = set(filter(self._is_small, {record.topic for record, _ in placed}))
+        groups, start, total = [], 0, 0
+        for index, (record, _) in enumerate(placed if small else ()):
+            if record.topic in small:
+                size = validation.size_bytes(record.key, record.value, record.headers)
+                size += FRAME_BYTES * (1 + len(record.headers))
+                if total and total + size > self._settings.small_batch_bytes:
+                    groups.append(placed[start:index])
+                    start, total = index, 0
+                total += size
+        return [*groups, placed[start:]] if placed else []
 
     def _partition(self, record: NewRecord, partitions: int) -> int:
         if record.partition is not None:

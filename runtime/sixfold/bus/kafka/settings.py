@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import os
+import shlex
 import stat
 import tomllib
 import urllib.parse
@@ -62,7 +63,7 @@ class Security:
     """How clients authenticate, and which certificates they trust."""
 
     tls: bool = False
-    """Whether to use TLS. Enabled by default if any other of these settings is set."""
+    """Whether to use TLS. Enabled by default if a certificate file or a mechanism is set."""
     ca_file: str = ""
     """PEM file with trusted certificates; replaces the system's."""
     certificate_file: str = ""
@@ -221,6 +222,10 @@ def _check(made: Security) -> None:
         raise errors.UsageError(
             f"a token is set, but the mechanism is {made.mechanism}; remove the token, or {PREFIX}USER"
         )
+    try:
+        shlex.split(made.token_command)
+    except ValueError as error:  # its message does not quote the command, which may contain a secret
+        raise errors.UsageError(f"{PREFIX}TOKEN_COMMAND: expected words as in a shell ({error}); correct it") from None
     if made.token_url:
         place = urllib.parse.urlsplit(made.token_url)
         near = place.scheme == "http" and place.hostname in ("127.0.0.1", "::1", "localhost")

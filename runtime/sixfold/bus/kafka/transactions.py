@@ -29,6 +29,7 @@ from sixfold.bus.kafka.settings import KafkaSettings
 from sixfold.bus.kafka.state import changelog, tables
 
 T = TypeVar("T")
+_Placed = Sequence[tuple[NewRecord, int]]
 
 ATOMIC_NOTE = "atomic"
 """Metadata of offsets committed in a transaction. The next owner must then fence the previous one before it reads."""
@@ -81,7 +82,7 @@ class Transactions:
 
     async def open(self, partitions: Sequence[TopicPartition]) -> None:
         """Fences the previous owners of these partitions and aborts their open transactions."""
-        await asyncio.gather(*(self._open(partition) for partition in partitions if partition not in self._producers))
+        await _together([self._open(partition) for partition in partitions if partition not in self._producers])
 
     async def _open(self, partition: TopicPartition) -> None:
         producer = new(
@@ -119,7 +120,7 @@ class Transactions:
     async def run(
         self,
         partitions: Sequence[TopicPartition],
-        records: Sequence[tuple[NewRecord, int]],
+        records: Sequence[_Placed],
         shares: Sequence[changelog.Share],
         offsets: Mapping[TopicPartition, int],
         notes: Mapping[TopicPartition, str],
@@ -127,7 +128,8 @@ class Transactions:
     ) -> list[int]:
         """Writes output `records`, table rows (`shares`) and input `offsets` in one Kafka transaction.
 
-        Each entry of `shares` has the rows for one changelog partition. Returns the offset of each entry's last row.
+        `records` comes from `Publisher.split`. Each entry of `shares` has the rows for one changelog partition.
+        Returns the offset of each entry's last row.
 
         Raises FencedError if another member has taken over the partition. Raises BusUnavailableError after a timeout.
         In that case, open the partition again (method `open`) to learn whether the transaction was committed.
@@ -177,7 +179,7 @@ class Transactions:
     async def _transact(
         self,
         producer: Any,
-        records: Sequence[tuple[NewRecord, int]],
+        records: Sequence[_Placed],
         shares: Sequence[changelog.Share],
         offsets: Mapping[TopicPartition, int],
         notes: Mapping[TopicPartition, str],
@@ -185,8 +187,8 @@ class Transactions:
     ) -> list[int]:
         await producer.begin_transaction()
         lasts = await _together([append_rows(producer, share, now_ms) for share in shares])
-        if records:
-            await append(producer, records, now_ms)
+        for group in records:
+            await append(producer, group, now_ms)
         if offsets:
             committing = {
                 admin.kafka_partition(partition): OffsetAndMetadata(
@@ -221,8 +223,6 @@ async def _together(appending: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
 #
 # This costs one transaction per commit for each input partition with rows, all run concurrently: about 12 ms for single
 # commits, 40 ms for consecutive ones, regardless of their size. Outputs are written before and not delayed.
-
-_Placed = Sequence[tuple[NewRecord, int]]
 
 
 class Shared(NamedTuple):
@@ -268,6 +268,8 @@ class CommitCoordinator:
         self._topic_ids: Mapping[str, bytes] = {}
         self._notes: dict[TopicPartition, str] = {}
         self._outdated: set[TopicPartition] = set()
+        self._unchecked: set[TopicPartition] = set()
+        """Partitions whose producer may be open, although `_fence` has not compared their state with Kafka's yet."""
         self._takeovers = 0
         self.tables = tables.Tables(
             group, shared.bus, shared.admin, shared.reader, shared.clock, shared.settings, shared.data_dir
@@ -291,6 +293,7 @@ class CommitCoordinator:
         self._takeovers += 1
         self.tables.forget()
         self._outdated.clear()
+        self._unchecked.clear()
         self._notes.clear()
         committed, atomic = await self._read_committed(client, partitions)
         logs = await self.tables.changelogs({partition.partition for partition in partitions})
@@ -379,7 +382,7 @@ class CommitCoordinator:
         if atomic and offsets:
             # otherwise the publish would wait for a deleted topic
             await self._shared.admin.confirm({record.topic for record in records})
-            placed = await self._shared.publisher.place(records)
+            placed = self._shared.publisher.split(await self._shared.publisher.place(records))
             await self._fence(client, offsets, shares)
             self._check_current(offsets, takeover)
             await self._store(sorted(offsets), placed, shares, offsets, committing=(offsets, notes))
@@ -417,9 +420,10 @@ class CommitCoordinator:
         Raises FencedError if Kafka has rows or offsets that this member does not know. Then another member has written
         them, or a commit of this member succeeded although it seemed to fail.
         """
-        fresh = [partition for partition in partitions if not self._transactions.is_open(partition)]
+        fresh = [each for each in partitions if each in self._unchecked or not self._transactions.is_open(each)]
         if not fresh and self.tables.holds(shares):
             return
+        self._unchecked.update(fresh)
         await self._transactions.open(fresh)
         with connection.translated(self._shared.bootstrap, f"checking for state of another member of {self._group!r}"):
             committed, _ = await self._read_committed(client, fresh) if fresh else ({}, [])
@@ -434,6 +438,7 @@ class CommitCoordinator:
         if rows or any(committed.get(partition) != self._committed.get(partition) for partition in fresh):
             self._give_up(partitions)
             self._check_current(partitions)
+        self._unchecked.difference_update(fresh)
 
     def _give_up(self, partitions: Collection[TopicPartition]) -> None:
         self._outdated.update(partitions)
@@ -456,7 +461,7 @@ class CommitCoordinator:
     async def _store(
         self,
         partitions: Sequence[TopicPartition],
-        placed: _Placed,
+        placed: Sequence[_Placed],
         shares: Sequence[changelog.Share],
         offsets: Mapping[TopicPartition, int],
         *,

@@ -96,6 +96,14 @@ async def test_the_next_owner_reads_the_metadata_of_the_last_commit(
             assert await consumer.metadata(second) == expected[second]
 
 
+async def test_an_atomic_commit_may_be_larger_than_the_record_limit_of_a_topic(bus: Bus, names: naming.Names) -> None:
+    source = TopicPartition(await make(bus, names("t")), 0)
+    output, sent = await make(bus, names("out"), record_bytes_max=10_000), [bytes([n]) * 9_000 for n in range(15)]
+    async with bus.assign([source], group=names("g")) as consumer:
+        await consumer.commit(records=[NewRecord(output, each) for each in sent], offsets={source: 0}, atomic=True)
+    assert [record.value for record in await everything(bus, output, len(sent))] == sent
+
+
 async def put(
     consumer: Consumer, topic: str, number: int, rows: dict[bytes, bytes | None], table: str = "table"
 ) -> None:

@@ -11,6 +11,8 @@ from typing import Any, cast
 from unittest import mock
 
 import pytest
+from aiokafka import errors as kafka
+from aiokafka.admin import AIOKafkaAdminClient
 from aiokafka.structs import OffsetAndMetadata
 from tests.support import authorities, naming
 from tests.support.records import make, values
@@ -19,9 +21,9 @@ from tests.support.waiting import eventually
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import open_bus
-from sixfold.bus.base import FencedError, NewRecord, Record, TopicPartition
+from sixfold.bus.base import BusRefusedError, BusUnavailableError, FencedError, NewRecord, Record, TopicPartition
 from sixfold.bus.kafka import auth, channel, raw_protocol, settings
-from sixfold.bus.kafka.admin import kafka_partition
+from sixfold.bus.kafka.admin import TopicAdmin, kafka_partition
 from sixfold.bus.kafka.bus import KafkaBus
 from sixfold.bus.kafka.channel import KafkaChannel
 from sixfold.bus.kafka.record_buffer import Portion, RecordBuffer
@@ -70,6 +72,23 @@ async def test_the_last_record_is_sent_again_with_growing_waits_however_long_the
     with mock.patch.multiple(outbox._brokers, open=refuse, forget=lambda _: None, to=lambda _: None):
         await outbox._reach()
     assert [call.args[0] for call in clock.sleep.await_args_list] == [0.05, 0.1, 0.2, 0.4, 0.8, 1.0, 1.0]
+
+
+async def test_a_store_pauses_while_its_leader_is_unreachable() -> None:
+    clock = SimpleNamespace(monotonic=iter([0.0, 1.0, 2.0, 3600.0]).__next__, sleep=mock.AsyncMock())
+    outbox = channel.Outbox("nowhere:9092", cast("Any", None), cast("Any", clock), KafkaSettings())
+    with mock.patch.object(outbox._brokers, "open", return_value="refused"), pytest.raises(BusUnavailableError):
+        await outbox._deliver("t", [0], b"")
+    assert clock.sleep.await_count == 2
+
+
+async def test_an_error_of_the_coordinator_is_not_taken_for_a_group_without_offsets() -> None:
+    admin = TopicAdmin("nowhere:9092", clocks.SystemClock(), KafkaSettings())
+    answer = SimpleNamespace(error_code=kafka.InvalidGroupIdError.errno, topics=[])
+    admin._client = AIOKafkaAdminClient()
+    patched = {"find_coordinator": mock.AsyncMock(), "_send_request": mock.AsyncMock(return_value=answer)}
+    with mock.patch.multiple(admin._client, **patched), pytest.raises(BusRefusedError):
+        await admin.committed("ship")
 
 
 async def test_a_broker_that_does_not_answer_in_time_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -137,7 +156,9 @@ def coordinator_of(folder: Path, reflected: int) -> CommitCoordinator:
     shared = KafkaBus("127.0.0.1:1", data_dir=folder, clock=clocks.SystemClock())._shared()
     made = CommitCoordinator(shared, "ship", check_owned=lambda partitions: None, rejoin=lambda: None)
     made.tables = mock.Mock(
-        changelogs=mock.AsyncMock(return_value={}), restore=mock.AsyncMock(), reflected=lambda source: reflected
+        changelogs=mock.AsyncMock(return_value={}),
+        restore=mock.AsyncMock(return_value=0),
+        reflected=lambda source: reflected,
     )
     return made
 
@@ -171,6 +192,18 @@ async def test_a_commit_is_fenced_if_its_partition_is_assigned_again_meanwhile(
     with pytest.raises(FencedError):
         await coordinator.settle(client, [], {}, {PLACE: 9}, {}, atomic=False)
     client.commit.assert_not_awaited()
+
+
+async def test_a_commit_that_kafka_has_is_not_repeated_after_its_check_failed(tmp_path: Path) -> None:
+    coordinator = coordinator_of(tmp_path, 0)
+    await coordinator.take_over(client_of(5, ""), [PLACE], topic_ids={}, renewed=(), fence=True)
+    transactions: Any = mock.AsyncMock(is_open=lambda _: transactions.open.called, **{"run.return_value": []})
+    coordinator._transactions, client = transactions, client_of(9, "atomic")  # the commit that seemed to fail
+    client._coordinator.fetch_committed_offsets.side_effect = [TimeoutError, mock.DEFAULT]
+    for expected in (BusUnavailableError, FencedError):
+        with pytest.raises(expected):
+            await coordinator.settle(client, [], {}, {PLACE: 9}, {}, atomic=True)
+    transactions.run.assert_not_awaited()
 
 
 def said(environ: dict[str, str], folder: Path) -> str:
@@ -236,6 +269,7 @@ def test_an_invalid_settings_file_is_not_quoted(tmp_path: Path) -> None:
         ({"MECHANISM": "OAUTHBEARER"}, "OAUTHBEARER needs a token"),
         ({"TOKEN_FILE": "/x", "TOKEN_COMMAND": "y"}, "both set"),
         ({"USER": "alice", "PASSWORD": "x", "TOKEN_FILE": "/x"}, "remove the token"),
+        ({"TOKEN_COMMAND": "print 'token"}, "SIXFOLD_KAFKA_TOKEN_COMMAND: expected words as in a shell"),
         ({"TOKEN_URL": "http://provider.example/token"}, "expected https://"),
         ({"TOKEN_URL": "https://provider.example/token"}, "SIXFOLD_KAFKA_CLIENT_ID"),
         ({"CA_FILE": "/nowhere/ca.pem"}, "SIXFOLD_KAFKA_CA_FILE: cannot read /nowhere/ca.pem: No such file"),
@@ -262,7 +296,8 @@ def test_an_unusable_key_or_certificate_is_reported(tmp_path: Path) -> None:
             auth.options(KafkaSettings(security=security))
 
 
-def test_a_password_in_the_url_is_rejected_and_not_repeated(tmp_path: Path) -> None:
+@pytest.mark.parametrize("scheme", ["kafka", "sasl_ssl"])
+def test_a_password_in_the_url_is_rejected_and_not_repeated(tmp_path: Path, scheme: str) -> None:
     with pytest.raises(errors.UsageError, match="SIXFOLD_KAFKA_PASSWORD_FILE") as found:
-        open_bus("kafka://alice:secret@broker.example:9092", data_dir=tmp_path)
+        open_bus(f"{scheme}://alice:secret@broker.example:9092", data_dir=tmp_path)
     assert "secret" not in str(found.value)

@@ -22,7 +22,6 @@ from typing import Any
 
 from aiokafka import errors as kafka
 from aiokafka.consumer.fetcher import READ_COMMITTED, PartitionRecords
-from aiokafka.protocol.commit import OffsetFetchRequest
 from aiokafka.protocol.fetch import FetchRequest
 from aiokafka.record.memory_records import MemoryRecords
 
@@ -195,16 +194,12 @@ class KafkaExporter:
         async def of_group(client: Any, group: str) -> list[changes.Commit]:
             node = self._coordinators.pop(group, None)  # after an error it is looked up again
             node = await client.find_coordinator(group) if node is None else node
-            # If the coordinator has moved, aiokafka's own method wrongly reports a group without offsets.
-            answer = await client._send_request(OffsetFetchRequest(group, None), node)
-            found = [(topic, *entry) for topic, entries in answer.topics if topic in ids for entry in entries]
-            for code in filter(None, [answer.error_code, *(entry[-1] for entry in found)]):
-                raise kafka.for_code(code)(group)
+            found = await admin.committed_at(client, group, node)
             self._coordinators[group] = node
             return [
-                changes.Commit(group, ids[topic], number, offset, metadata or "")
-                for topic, number, offset, metadata, _ in found
-                if offset >= 0
+                changes.Commit(group, ids[topic], number, offset, note)
+                for (topic, number), (offset, note) in found.items()
+                if topic in ids
             ]
 
         async def of_all(client: Any) -> list[changes.Commit]:
