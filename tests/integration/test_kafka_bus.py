@@ -16,6 +16,7 @@ from unittest import mock
 
 import pytest
 from aiokafka.admin import AIOKafkaAdminClient
+from aiokafka.errors import GroupAuthorizationFailedError
 from tests.support import brokers, buses, members, naming, waiting
 from tests.support.records import contents, make, numbered, of_changelogs, values
 
@@ -23,6 +24,7 @@ from sixfold import clock as clocks
 from sixfold.bus.base import (
     Bus,
     BusError,
+    BusRefusedError,
     BusUnavailableError,
     NewRecord,
     PartialWriteError,
@@ -35,6 +37,7 @@ from sixfold.bus.kafka.admin import TopicAdmin
 from sixfold.bus.kafka.bus import KafkaBus
 from sixfold.bus.kafka.offsets import OffsetReader
 from sixfold.bus.kafka.settings import KafkaSettings
+from sixfold.worker import dead_letters
 
 pytestmark = pytest.mark.kafka
 
@@ -139,10 +142,9 @@ async def test_a_late_member_is_fenced(cluster: buses.Place, kafka: Bus, names: 
 
 
 async def test_a_consumer_that_lost_its_group_must_be_opened_again(kafka: Bus, names: naming.Names) -> None:
-    """Its connection may end in the moment in which it is written to."""
     topic, group = await make(kafka, names("t")), names("group")
     await numbered(kafka, topic, 0, 1)
-    closed = RuntimeError("unable to perform operation on <TCPTransport closed=True>; the handler is closed")
+    closed = RuntimeError("unforeseen")
 
     async def lost() -> None:
         async with kafka.subscribe(group, [topic]) as consumer:
@@ -158,6 +160,29 @@ async def test_a_consumer_that_lost_its_group_must_be_opened_again(kafka: Bus, n
     assert not isinstance(caught.value, BusUnavailableError), "a caller that waits for the bus would wait for ever"
     async with kafka.subscribe(group, [topic]) as heir:
         await waiting.collect(heir, 1)
+
+
+async def test_an_error_of_a_later_join_is_raised(kafka: Bus, names: naming.Names) -> None:
+    async with waiting.member(kafka, names("g"), [await make(kafka, names("t"))], 1) as consumer:
+        coordinator = consumer._client._coordinator  # type: ignore[attr-defined]
+        with mock.patch.object(coordinator, "_do_rejoin_group", side_effect=GroupAuthorizationFailedError) as join:
+            coordinator.request_rejoin()
+            await waiting.eventually(lambda: join.called, "it joins again")
+        with pytest.raises(BusRefusedError):
+            await consumer.fetch(wait_s=0)
+        await waiting.assigned(consumer, 1)
+
+
+async def test_dead_letters_from_transactions_leave_no_lag_when_handled(kafka: Bus, names: naming.Names) -> None:
+    """A marker follows each transaction, and has an offset."""
+    source, topic = TopicPartition(await make(kafka, names("t")), 0), await make(kafka, names("dlq"))
+    async with kafka.assign([source], group=names("g")) as consumer:
+        for offset in (1, 2):
+            await consumer.commit(records=[NewRecord(topic, b"x")], offsets={source: offset}, atomic=True)
+    await waiting.becomes(lambda: kafka.offsets(TopicPartition(topic, 0)), (0, 4))
+    async with dead_letters.DeadLetters(kafka, dead_letters.placeholder("f", (), topic)) as letters:
+        assert await letters.drop(None) == [0, 2]
+    await waiting.becomes(lambda: kafka.committed(f"{topic}.handled"), {TopicPartition(topic, 0): 4})
 
 
 @pytest.mark.slow

@@ -156,13 +156,13 @@ class DeadLetterStore:
         self._process = process
         self._lock = FileLock(process.data_dir / control.FOLDER / "dashboard.lock")
         self._counts: dict[str, tuple[int, float, int]] = {}
-        """For each topic: its size at the last count, the time of that count, and the number of dead letters."""
+        """By function: its topic's size at the last count, the time of that count, and the number of dead letters."""
 
     @contextlib.asynccontextmanager
     async def opened(self, function: AnyFunction) -> AsyncIterator[dead_letters.DeadLetters]:
         """Opens the dead letters of `function` under a lock, so that two clicks cannot redrive a dead letter twice."""
         bus, clock = self._process.require_bus(), self._process.clock
-        self._counts.pop(function.dead_letter_topic, None)
+        self._counts.pop(function.name, None)
         async with self._lock.held(clock), dead_letters.DeadLetters(bus, function, clock=clock) as letters:
             yield letters
 
@@ -181,8 +181,8 @@ class DeadLetterStore:
 
         `size` is the number of records in the function's dead-letter topic.
         """
-        topic, now_s = function.dead_letter_topic, self._process.clock.monotonic()
-        known = self._counts.get(topic)
+        name, now_s = function.name, self._process.clock.monotonic()
+        known = self._counts.get(name)
         if size and (known is None or known[0] != size or now_s - known[1] > _COUNT_AGE_S):
-            known = self._counts[topic] = (size, now_s, len(await self.waiting(function)))
+            known = self._counts[name] = (size, now_s, len(await self.waiting(function)))
         return known[2] if size and known else 0

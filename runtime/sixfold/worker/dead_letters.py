@@ -303,17 +303,19 @@ class RedriveResult:
 
 
 async def unknown_functions(bus: Bus, known: Collection[AnyFunction]) -> dict[str, AnyFunction]:
-    """Returns placeholders, by name, for functions that have a dead-letter topic but are not among `known`.
+    """Returns placeholders, by name, for functions that have dead letters but are not among `known`.
 
-    Such topics belong to event source mappings, or to apps that the caller did not load. The name and the input topic
-    of a placeholder come from its oldest dead letter.
+    These are event source mappings, or functions of apps that the caller did not load. The name and the input topic of
+    a placeholder come from its oldest dead letter.
     """
     found: dict[str, AnyFunction] = {}
-    taken = {function.dead_letter_topic for function in known}
-    for topic in sorted(set(await bus.topics()) - taken):
-        if topic.endswith(".dlq") and (letter := await _oldest(bus, TopicPartition(topic, 0))) is not None:
-            name = letter.function or topic.removesuffix(".dlq")
-            found[name] = placeholder(name, (letter.topic,), topic)
+    for topic in sorted(await bus.topics()):
+        users = {function.name for function in known if function.dead_letter_topic == topic}
+        if users or topic.endswith(".dlq"):
+            for name, source in (await _writers(bus, TopicPartition(topic, 0))).items():
+                if name not in users and (name or not users):
+                    name = name or topic.removesuffix(".dlq")
+                    found[name] = placeholder(name, (source,), topic)
     return found
 
 
@@ -322,13 +324,16 @@ def placeholder(name: str, topics: tuple[str, ...], dead_letter_topic: str | Non
     return Function(name=name, handler=lambda event, ctx: None, on=(), raw_topics=topics, on_failure=dead_letter_topic)
 
 
-async def _oldest(bus: Bus, partition: TopicPartition) -> DeadLetter | None:
-    async with bus.assign([partition], start=EARLIEST) as consumer:
-        batches = reader.read_to_end(consumer, await reader.end_offsets(bus, [partition]), records_max=1)
-        async with contextlib.aclosing(batches):
-            async for records in batches:
-                return read(records[0])
-    return None
+async def _writers(bus: Bus, partition: TopicPartition) -> dict[str, str]:
+    """Returns the names of the functions with dead letters in `partition`, each with the input topic of its oldest."""
+    found: dict[str, str] = {}
+    start, end = await bus.offsets(partition)
+    if start < end:
+        async with bus.assign([partition], start=EARLIEST) as consumer:
+            async for records in reader.read_to_end(consumer, {partition: end}):
+                for letter in map(read, records):
+                    found.setdefault(letter.function, letter.topic)
+    return found
 
 
 class DeadLetters:
@@ -360,18 +365,25 @@ class DeadLetters:
         await self._stack.aclose()
 
     async def letters(self, *, handled: bool = False) -> AsyncIterator[ListedDeadLetter]:
-        """Yields the dead letters that were not yet redriven or discarded, oldest first.
+        """Yields the function's dead letters that were not yet redriven or discarded, oldest first.
 
-        If `handled` is true, yields all dead letters in the topic.
+        If `handled` is true, yields all of them. Those of other functions that use the same topic are left out.
         """
         if self._consumer is None:
             return
-        start = (await self._bus.offsets(self._tp)).start if handled else self._base
-        await self._consumer.seek(self._tp, max(start, (await self._bus.offsets(self._tp)).start))
-        async for records in reader.read_to_end(self._consumer, await reader.end_offsets(self._bus, [self._tp])):
+        start, end = await self._bus.offsets(self._tp)
+        # Offsets without a record count as handled: those that retention deleted, and Kafka's transaction markers.
+        self._base = unread = max(self._base, start)
+        await self._consumer.seek(self._tp, start if handled else self._base)
+        async for records in reader.read_to_end(self._consumer, {self._tp: end}):
             for record in records:
+                self._handled.update(range(unread, record.offset))
+                unread = max(unread, record.offset + 1)
                 if handled or not self.is_handled(record.offset):
-                    yield ListedDeadLetter(record.offset, read(record))
+                    letter = read(record)
+                    if letter.function in ("", self._function.name):
+                        yield ListedDeadLetter(record.offset, letter)
+        self._handled.update(range(unread, end))
 
     def is_handled(self, number: int) -> bool:
         """Whether the dead letter was redriven or discarded."""
@@ -455,7 +467,8 @@ class DeadLetters:
 
     async def _mark(self, numbers: Sequence[int], records: Sequence[NewRecord]) -> None:
         assert self._consumer is not None
-        handled, base = self._handled.union(numbers), self._base
+        base = self._base
+        handled = {number for number in self._handled.union(numbers) if number >= base}
         while base in handled:
             handled.discard(base)
             base += 1

@@ -369,6 +369,9 @@ class KafkaConsumer:
         deadline = self._shared.clock.monotonic() + wait_s
         client = self._open_client()
         try:
+            if not self.is_ready:  # after a failed join, aiokafka does nothing until its error was taken
+                with self._translated("joining"):
+                    client._coordinator.check_errors()
             async with asyncio.timeout(wait_s + 0.05):  # aiokafka waits for the end of a rebalance without a timeout
                 await self._members.ready.wait()
                 self._raise_failure()
