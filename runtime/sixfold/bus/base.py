@@ -419,7 +419,7 @@ class Bus(Protocol):
         """Changes a topic's cleanup, retention and record limit to those of `spec`, and adds partitions.
 
         Adding partitions moves keys: existing records stay where they are, new records of the same key may go to
-        another partition. Processes that publish by key use the new partitions only after they reopened the bus.
+        another partition. Processes that publish by key may use the old number of partitions until they reopen the bus.
         Records that name a new partition reach it at once. Groups discover new partitions automatically, on Kafka
         within seconds. New partitions get the replicas and zones of `spec`; existing ones are not moved. Raises
         UnknownTopicError, and TopicConflictError if the topic has more partitions than `spec`; nothing is changed then.

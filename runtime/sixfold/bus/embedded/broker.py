@@ -70,7 +70,7 @@ class Committer:
     def add(self, session: Session, write: protocol.Write | protocol.Forward) -> None:
         """Adds `write` to the writes that are committed next.
 
-        Raises an error if it is invalid; then nothing of it is stored.
+        The caller has checked it. Raises an error if its group is new and cannot be stored.
         """
         group = self._progress.group_id(write.group) if isinstance(write, protocol.Write) and write.group else 0
         if not self._waiting:
@@ -323,15 +323,16 @@ class Broker:
         self._progress = metadata.GroupOffsets(store)
         self._exports = export.Exports(store, self._catalogue, self._progress)
         self._marks = metadata.ShutdownMarkers(store)
+        self._committer = Committer(store, self._progress, loop, committed=self._wake, broken=self._broken)
         self._coordinator = group_coordinator.Coordinator(
             store,
             self._progress,
             self._catalogue,
             loop,
             grace_s=settings.takeover_grace_s if self._marks.members_left else 0.0,
+            before=self._committer.flush,
             broken=self._broken,
         )
-        self._committer = Committer(store, self._progress, loop, committed=self._wake, broken=self._broken)
         self._housekeeper = log_cleaner.LogCleaner(
             store,
             self._catalogue,

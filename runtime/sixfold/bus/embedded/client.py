@@ -42,7 +42,7 @@ class TopicCache:
         self._partition_for: Callable[[bytes, int], int] = functools.lru_cache(_KEYS_CACHED)(partitioner.partition_for)
         self._refreshing: asyncio.Task[None] | None = None
         """The next refresh, until it begins."""
-        self._turn = self._link.producer  # differs between processes, so that they start with different partitions
+        self._turns: dict[str, int] = {}
 
     async def topics(self) -> dict[str, TopicSpec]:
         """All existing topics."""
@@ -194,8 +194,9 @@ class TopicCache:
             return record.partition
         if record.key is not None:
             return self._partition_for(record.key, count)
-        self._turn += 1
-        return self._turn % count
+        turn = self._turns.get(record.topic, self._link.producer)  # processes start with different partitions
+        self._turns[record.topic] = turn + 1
+        return turn % count
 
 
 def _ignore_error(refreshing: asyncio.Task[None]) -> None:

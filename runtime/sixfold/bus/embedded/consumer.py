@@ -220,7 +220,8 @@ class BaseConsumer:
         self._asked = FetchState()
         self._arrived: asyncio.Future[None] | None = None
         self._error: BaseException | None = None
-        self._doubt: _Doubt | None = None
+        self._doubts: list[_Doubt] = []
+        """Commits without a reply. There can be several, because partitions may be committed concurrently."""
         self._noteless: set[TopicPartition] = set()
         """Partitions that this consumer committed without metadata."""
 
@@ -235,7 +236,8 @@ class BaseConsumer:
                 self._link.detach(self._number)
                 self._number = 0
                 self._wake()  # ends a waiting fetch
-        self._take_doubt()
+        while self._doubts:
+            self._link.forget(self._doubts.pop().call)
         for one in list(self._buffers.values()):
             self._drop(one)
 
@@ -379,7 +381,7 @@ class BaseConsumer:
         if not (records or state or offsets):
             return
         state = {**state, **self._note_rows(offsets, noted)}
-        doubt = self._take_doubt(records, state, offsets)
+        doubt = self._take_doubt(records, state, offsets) if self._doubts else None
         try:
             if doubt is not None:
                 await self._link.again(doubt.call)
@@ -402,7 +404,7 @@ class BaseConsumer:
             )
             self._noteless = self._noteless.union(offsets).difference(noted)
         except connection.InDoubtError as error:
-            self._doubt = _Doubt(records, state, offsets, error.call)
+            self._doubts.append(_Doubt(records, state, offsets, error.call))
             raise
 
     def _note_rows(self, offsets: Mapping[TopicPartition, int], notes: Mapping[TopicPartition, str]) -> State:
@@ -421,18 +423,22 @@ class BaseConsumer:
         if self._group is None:
             return ""
         found = await self._row(_NOTES, partition.partition, partition.topic.encode())
-        return (found or b"").decode()
+        # The row outlives its offset if the topic is deleted.
+        return found.decode() if found and partition in await self._log.committed(self._group) else ""
 
-    def _take_doubt(self, *wanted: object) -> _Doubt | None:
-        """Returns the previous commit if it got no reply and the caller now repeats it; otherwise None.
+    def _take_doubt(
+        self, records: Sequence[NewRecord], state: State, offsets: Mapping[TopicPartition, int]
+    ) -> _Doubt | None:
+        """Returns the earlier commit that got no reply and that the caller now repeats; None if there is none.
 
-        `wanted` has the records, state and offsets of the new commit. If the two commits differ, the previous one is
-        forgotten.
+        A commit that is no repetition makes the consumer forget the earlier ones for the same partitions.
         """
-        doubt, self._doubt = self._doubt, None
-        if doubt is None or doubt[:3] == wanted:
-            return doubt
-        self._link.forget(doubt.call)
+        for index, doubt in enumerate(self._doubts):
+            if doubt[:3] == (records, state, offsets):
+                return self._doubts.pop(index)
+        for doubt in [each for each in self._doubts if each.offsets.keys() & offsets.keys()]:
+            self._doubts.remove(doubt)
+            self._link.forget(doubt.call)
         return None
 
     def _fence(self) -> int:
@@ -499,7 +505,7 @@ class BaseConsumer:
         return found
 
     def _hold(self, one: Buffer) -> None:
-        self._asked.drop(one.id)  # ignore the response to a fetch of an earlier assignment
+        self._asked.drop(one.id)  # a waiting fetch of an earlier assignment does not count
         self._noteless.discard(one.partition)
         self._buffers[one.partition] = self._by_id[one.id] = one
         self._turns.append(one)

@@ -44,6 +44,8 @@ class GroupConsumer(consumer.BaseConsumer):
         self._revoke_timeout_s = revoke_timeout_s
         self._held: dict[TopicPartition, consumer.Buffer] = {}
         """Partitions that this member owns, as far as it knows, including those being assigned or revoked."""
+        self._last_commits: dict[int, tuple[int, int, int] | None] = {}
+        """By partition id: the group's last commit before this member got the partition."""
         self._orders: deque[tuple[Callable[[list[consumer.Buffer]], Awaitable[None]], list[consumer.Buffer]]] = deque()
         self._carrying: asyncio.Task[None] | None = None
         self._joined: asyncio.Future[None] | None = None
@@ -89,7 +91,8 @@ class GroupConsumer(consumer.BaseConsumer):
                 whole=list(self._start.whole),
                 member=self._member,
                 revoke_timeout_s=self._revoke_timeout_s,
-                claims=[one.id for one in self._held.values()],
+                claims={one.id: self._last_commits[one.id] for one in self._held.values()},
+                producer=self._link.producer,
             )
         )
 
@@ -111,10 +114,12 @@ class GroupConsumer(consumer.BaseConsumer):
             return
         if self._joined is not None and not self._joined.done():
             self._joined.set_result(None)
-        self._lose([one.id for one in self._held.values() if one.id not in message.held])
+        if refused := [one.id for one in self._held.values() if one.id not in message.held]:
+            self._lose(refused)
+            self._link.post(protocol.Revoked(consumer=self._number, partitions=refused))
 
     def reconnected(self) -> None:
-        # Claim the current partitions from the new owner. Outstanding instructions of the last owner are void.
+        # Claim the current partitions from the new owner. Instructions of the last owner are still carried out.
         self._join()
         super().reconnected()
 
@@ -130,6 +135,7 @@ class GroupConsumer(consumer.BaseConsumer):
             one = consumer.Buffer(TopicPartition(grant.topic, grant.number), grant.partition, grant.offset)
             one.active = False
             self._held[one.partition] = one
+            self._last_commits[one.id] = grant.last_commit
             given.append(one)
         self._order(self._give, given)
 
@@ -205,7 +211,7 @@ class GroupConsumer(consumer.BaseConsumer):
 
     async def _settled_id(self, partition: TopicPartition) -> int:
         held = self._held.get(partition)
-        if held is None:
+        if held is None or not held.is_announced:  # then the commit belongs to an earlier assignment
             raise FencedError(
                 f"{partition.topic}:{partition.partition} is not assigned to this member of group "
                 f"{self._name!r}; nothing was committed, the partition's owner repeats the work"

@@ -260,6 +260,9 @@ class _Member(NamedTuple):
     session: Session
     join: protocol.Join
     number: int
+    refused: set[int]
+    """Claims that the member could not keep, until it confirms this. It may get the same partitions again at once, and
+    commits that are still on their way must not count for the new assignment."""
 
 
 class Coordinator:
@@ -276,17 +279,20 @@ class Coordinator:
         loop: asyncio.AbstractEventLoop,
         *,
         grace_s: float,
+        before: Callable[[], None],
         broken: Callable[[Exception], None],
     ) -> None:
         """Creates the coordinator, which assigns no new partitions during the first `grace_s` seconds.
 
         In this time, members can reconnect after the previous broker process died, and keep the partitions that they
-        had. `broken` is called if scheduled work failed.
+        had. `before` must store the waiting writes; it is called before a deadline takes partitions away. `broken` is
+        called if scheduled work failed.
         """
         self._store = store
         self._progress = progress
         self._catalogue = catalogue
         self._loop = loop
+        self._before = before
         self._broken = broken
         self._groups: dict[str, Group] = {}
         self._members: dict[int, _Member] = {}
@@ -316,7 +322,9 @@ class Coordinator:
     def owns(self, session: Session, consumer: int, partition: int) -> bool:
         """Whether the consumer is a member that owns the partition."""
         member = self._by_consumer.get((session.number, consumer))
-        return member is not None and self._groups[member.join.group].owns(member.number, partition)
+        if member is None or partition in member.refused:
+            return False
+        return self._groups[member.join.group].owns(member.number, partition)
 
     def join(self, session: Session, join: protocol.Join) -> None:
         """Adds a consumer to its group, and rebalances the group.
@@ -328,7 +336,7 @@ class Coordinator:
             self._refuse(session, join, validation.unknown_topic(missing[0]))
             return
         group = self._groups.setdefault(join.group, Group())
-        member = _Member(session, join, self._next_number)
+        member = _Member(session, join, self._next_number, set(join.claims))
         self._next_number += 1
         prefer: dict[int, int] = {}
         twin = self._twin(join)
@@ -338,10 +346,17 @@ class Coordinator:
             if twin.number not in self._silent:
                 twin.session.push(protocol.Lost(consumer=twin.join.consumer, partitions=list(prefer)))
             self._silent.discard(twin.number)
-        held = group.join(member.number, frozenset(join.topics), join.claims)
+        claims = [partition for partition in join.claims if self._is_current(join, partition)]
+        held = group.join(member.number, frozenset(join.topics), claims)
+        member.refused.difference_update(held)
         self._members[member.number] = self._by_consumer[session.number, join.consumer] = member
         session.push(protocol.Joined(consumer=join.consumer, held=held))
         self.rebalance([join.group], prefer)
+
+    def _is_current(self, join: protocol.Join, partition: int) -> bool:
+        """Whether nobody else has committed for a claimed partition since the member got it."""
+        last = self._progress.committed_by(join.group, partition)
+        return last == join.claims[partition] or (last is not None and last[1] == join.producer)
 
     def _refuse(self, session: Session, join: protocol.Join, error: errors.SixfoldError) -> None:
         session.push(protocol.Joined(consumer=join.consumer, held=[], kind=type(error).__name__, message=str(error)))
@@ -398,7 +413,8 @@ class Coordinator:
         """Frees the revoked partitions that a member has finished with, and assigns them to other members."""
         member = self._by_consumer.get((session.number, message.consumer))
         if member is not None:
-            self._groups[member.join.group].release(member.number, message.partitions)
+            self._groups[member.join.group].release(member.number, set(message.partitions) - member.refused)
+            member.refused.difference_update(message.partitions)
             self.rebalance([member.join.group])
 
     def rebalance(self, groups: Iterable[str] | None = None, prefer: Mapping[int, int] | None = None) -> None:
@@ -431,6 +447,7 @@ class Coordinator:
             member.session.push(protocol.Lost(consumer=consumer, partitions=partitions))
 
     def _expire(self, name: str, revoke: Action) -> None:
+        self._before()  # the next owner must start after the commits that were accepted
         group = self._groups.get(name)
         actions = group.expire(revoke) if group is not None else []
         for action in actions:
@@ -449,4 +466,4 @@ class Coordinator:
             offset = log.end
         else:
             offset = self._store.offset_at(partition, join.start_timestamp_ms)
-        return protocol.Grant(partition, log.topic, log.number, offset)
+        return protocol.Grant(partition, log.topic, log.number, offset, committed)

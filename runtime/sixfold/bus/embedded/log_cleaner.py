@@ -234,7 +234,8 @@ def sweep(store: Store) -> bool:
     return True
 
 
-# Schedules the steps. Every `housekeeping_s`, all partitions are checked in memory; only due work reads the file.
+# Schedules the steps. Every `housekeeping_s`, all partitions are checked in memory. Only due work, and measuring
+# uncompacted records, reads the file.
 
 _log = structlog.get_logger(__name__)
 _PAUSE_S = 0.002
@@ -289,6 +290,7 @@ class LogCleaner:
             if self._step():
                 delay_s = _PAUSE_S
         except apsw.FullError as error:
+            self._compaction = None  # the next step then applies retention first, which may free space
             _log.warning("disk full: the log cannot be cleaned up", action="bus.housekeeping.full", error=str(error))
         except (apsw.Error, msgspec.DecodeError) as error:
             self._broken(error)

@@ -263,10 +263,10 @@ class GroupOffsets:
         Also returns whether more rows may follow.
         """
         rows: list[tuple[bytes, bytes]] = []
+        first = b"" if after is None else after + b"\0"  # a plain bound, so that SQLite seeks instead of scanning
         for key, value in self._execute(
-            "SELECT key, value FROM state WHERE grp = ?1 AND name = ?2 AND partition = ?3 AND (?4 IS NULL OR key > ?4)"
-            " ORDER BY key",
-            (self._groups.get(group), table, partition, after),
+            "SELECT key, value FROM state WHERE grp = ? AND name = ? AND partition = ? AND key >= ? ORDER BY key",
+            (self._groups.get(group), table, partition, first),
         ):
             rows.append((key, value))
             bytes_max -= len(key) + len(value)

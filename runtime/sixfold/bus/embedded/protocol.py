@@ -115,7 +115,7 @@ class FrameProtocol(asyncio.Protocol, abc.ABC):
             self.transport.write(frame)
 
 
-VERSION = 7
+VERSION = 8
 """Version of this protocol. Both ends must use the same."""
 
 
@@ -166,6 +166,8 @@ class Grant(msgspec.Struct, frozen=True, array_like=True, gc=False):
     topic: str
     number: int
     offset: int
+    last_commit: tuple[int, int, int] | None
+    """The group's last commit for the partition, as (offset, producer, sequence)."""
 
 
 class _Message(msgspec.Struct, array_like=True):
@@ -265,7 +267,8 @@ class Fetch(_Message, tag=11, kw_only=True):
 class Join(_Message, tag=12, kw_only=True):
     """A request to join a consumer group, or to rejoin it after another process has taken over the log.
 
-    The field `claims` lists the partitions that the member had before.
+    The field `claims` has the partitions that the member had before, each with the `last_commit` of its grant. The
+    member must send `Revoked` for those that it may not keep. Until then, its commits for them are rejected.
     """
 
     consumer: int
@@ -276,7 +279,9 @@ class Join(_Message, tag=12, kw_only=True):
     whole: list[str]
     member: str | None
     revoke_timeout_s: float
-    claims: list[int]
+    claims: dict[int, tuple[int, int, int] | None]
+    producer: int = 0
+    """Identifies the member's own commits."""
 
 
 class Leave(_Message, tag=13, kw_only=True):
@@ -287,7 +292,7 @@ class Leave(_Message, tag=13, kw_only=True):
 
 
 class Revoked(_Message, tag=14, kw_only=True):
-    """A group member's message that it has finished with these revoked partitions, so others can get them."""
+    """A group member's message that it has finished with these revoked partitions, or with rejected claims."""
 
     consumer: int
     partitions: list[int]

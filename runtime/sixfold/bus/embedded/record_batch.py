@@ -23,6 +23,7 @@ TIMESTAMP_MS_MAX = 1 << 62
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(tuple[list[int] | None, list[Entry]])
 _CONTIGUOUS = b"\x92\xc0"
+_ARRAYS = (list, tuple)
 
 
 def encode_record(record: NewRecord, timestamp_ms: int) -> bytes:
@@ -32,6 +33,7 @@ def encode_record(record: NewRecord, timestamp_ms: int) -> bytes:
         sound = (
             (value is None or type(value) is bytes)
             and (key is None or type(key) is bytes)
+            and isinstance(headers, _ARRAYS)
             and type(timestamp_ms) is int
             and 0 <= timestamp_ms <= TIMESTAMP_MS_MAX
         )

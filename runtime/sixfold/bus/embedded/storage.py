@@ -1,7 +1,7 @@
 """Storage of the embedded log in SQLite: partitions, batches, committed offsets and state.
 
-Only the broker thread uses it. Every change is made inside `transaction`. Each partition's range and totals are cached
-in memory, and restored if the transaction fails.
+A `Store` is used by one thread: the broker's, or the importer's. Every change is made inside `transaction`. Each
+partition's range and totals are cached in memory, and restored if the transaction fails.
 """
 
 from __future__ import annotations

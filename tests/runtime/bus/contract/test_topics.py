@@ -297,10 +297,10 @@ async def test_the_partition_of_a_key_is_that_of_kafkas_murmur2(bus: Bus, names:
 
 
 async def test_records_without_a_key_are_distributed_evenly(bus: Bus, names: naming.Names) -> None:
-    topic = await make(bus, names("turn"), 3)
+    topic, other = await make(bus, names("turn"), 3), await make(bus, names("other"))
     positions = await bus.publish([NewRecord(topic, b"x") for _ in range(9)])
     for _ in range(9):
-        positions += await bus.publish([NewRecord(topic, b"x")])
+        positions += (await bus.publish([NewRecord(name, b"x") for name in (topic, other, other)]))[:1]
     assert Counter(position.partition for position in positions) == {0: 6, 1: 6, 2: 6}
 
 

@@ -151,6 +151,7 @@ async def test_a_record_with_invalid_types_is_rejected(bus: EmbeddedBus) -> None
         NewRecord("t", b"", key=7),  # type: ignore[arg-type]
         NewRecord("t", b"", headers=[("name", "text")]),  # type: ignore[list-item]
         NewRecord("t", b"", headers=["name"]),  # type: ignore[list-item]
+        NewRecord("t", b"", headers={}),  # type: ignore[arg-type]
         NewRecord("t", b"", timestamp_ms=1.5),  # type: ignore[arg-type]
     ):
         with pytest.raises(errors.UsageError, match="topic 't'"):
@@ -175,6 +176,16 @@ async def test_publishing_finds_a_topic_that_was_created_again(bus: EmbeddedBus,
         (position,) = await bus.publish([NewRecord("t", b"new", partition=2)])
         assert position == Position("t", 2, 0)
         assert await bus.offsets(TopicPartition("t", 2)) == (0, 1)
+
+
+async def test_a_topic_that_was_created_again_has_no_metadata_of_old_commits(bus: EmbeddedBus) -> None:
+    partition = TopicPartition("t", 0)
+    async with bus.assign([partition], group="g") as consumer:
+        await consumer.commit(offsets={partition: 0}, metadata={partition: "gaps:AQI"})
+    await bus.delete_topic("t")
+    await bus.create_topics([TopicSpec(name="t", partitions=1)])
+    async with bus.assign([partition], group="g") as consumer:
+        assert await consumer.metadata(partition) == ""
 
 
 async def test_a_reader_of_a_deleted_topic_gets_an_error(bus: EmbeddedBus) -> None:

@@ -5,7 +5,10 @@ from __future__ import annotations
 import contextlib
 import random
 from pathlib import Path
+from typing import Any
+from unittest import mock
 
+import apsw
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -15,6 +18,7 @@ from sixfold import clock as clocks
 from sixfold.bus import embedded
 from sixfold.bus.base import BusError, Cleanup, NewRecord, TopicPartition, TopicSpec
 from sixfold.bus.embedded import log_cleaner, protocol, record_batch, storage
+from sixfold.bus.embedded.broker import Broker
 from sixfold.bus.embedded.bus import EmbeddedBus
 from sixfold.bus.embedded.group_coordinator import Action, Group, Verb, assign
 from sixfold.bus.embedded.metadata import Catalogue
@@ -178,6 +182,34 @@ def payloads(opened: storage.Store) -> int:
 
 def contents(opened: storage.Store, partition: int) -> list[bytes]:
     return [each.payload for each in opened.read(partition, opened.logs[partition].start, 1 << 30)]
+
+
+def test_an_expired_revocation_grants_the_offset_of_an_accepted_commit(tmp_path: Path) -> None:
+    loop, late, heir = mock.Mock(), mock.Mock(number=1, process=1), mock.Mock(number=2, process=1)
+    with contextlib.closing(storage.Store(tmp_path, SETTINGS, CLOCK)) as opened:
+        Catalogue(opened).create([TopicSpec(name="t", partitions=2)])
+        opened.logs[2].end = 9
+        broker = Broker(opened, SETTINGS, CLOCK, loop=loop, stop=mock.Mock())
+        start: dict[str, Any] = {"start": "earliest", "start_timestamp_ms": 0, "whole": [], "claims": {}}
+        join = protocol.Join(consumer=1, group="g", topics=["t"], member=None, revoke_timeout_s=1, **start)
+        for session in (late, heir):
+            broker.request(session, join)
+        broker.request(late, protocol.Write(producer=1, sent_ms=0, consumer=1, group="g", offsets=[(2, 7)]))
+        _, expire, *arguments = loop.call_later.call_args.args
+        expire(*arguments)
+    assert [grant.offset for grant in heir.push.call_args.args[0].grants] == [7]
+
+
+def test_retention_goes_on_while_the_disk_is_too_full_for_compaction(tmp_path: Path) -> None:
+    with contextlib.closing(storage.Store(tmp_path, SETTINGS, CLOCK)) as opened:
+        (topics := Catalogue(opened)).create([TopicSpec(name="t", partitions=1, retention_ms=1000)])
+        _append(opened, 1, [(b"k", b"old")])
+        calls = {"before": mock.Mock(), "broken": mock.Mock()}
+        cleaner = log_cleaner.LogCleaner(opened, topics, SETTINGS, CLOCK, mock.Mock(), first_in_s=0, **calls)
+        cleaner._compaction = mock.Mock(**{"step.side_effect": apsw.FullError})
+        for _ in range(2):
+            cleaner._look()
+        assert opened.logs[1].start == 1
 
 
 def test_partitions_share_one_copy_of_a_payload(tmp_path: Path) -> None:

@@ -26,6 +26,7 @@ from sixfold.bus.base import BusUnavailableError, FencedError, NewRecord, TopicP
 from sixfold.bus.embedded import connection, protocol, record_batch
 from sixfold.bus.embedded.bus import EmbeddedBus
 from sixfold.bus.embedded.client import TopicCache
+from sixfold.bus.embedded.group_consumer import GroupConsumer
 
 CLOCK = clocks.SystemClock()
 KILLS = 2
@@ -153,6 +154,41 @@ async def test_a_commit_with_unknown_outcome_is_stored_once(
             assert [each.value for each in await waiting.collect(consumer, 2)] == [b"output", b"next"]
             assert (await bus.offsets(PARTITION)).end == 3
             assert await consumer.get_row("table", 0, b"key") == b"row"
+
+
+async def test_concurrent_commits_with_unknown_outcomes_are_stored_once(bus: EmbeddedBus) -> None:
+    partitions, calls = [TopicPartition("t", number) for number in (0, 1)], bus._link._calls
+    async with bus.assign(partitions, group="g") as consumer:
+
+        def commit(each: TopicPartition) -> Awaitable[None]:
+            return consumer.commit(records=[NewRecord("t", b"out", partition=each.partition)], offsets={each: 0})
+
+        with mock.patch.object(calls, "received") as held_back:
+            first = asyncio.gather(*(answered(commit(each)) for each in partitions))
+            await eventually(lambda: held_back.call_count == 2, "the owner has stored both")
+            calls.fail(BusUnavailableError("no reply"))
+            assert await first == [False, False]
+        for reply in held_back.call_args_list:
+            calls.received(*reply.args)
+        await asyncio.gather(*map(commit, partitions))
+    assert await reader.end_offsets(bus, partitions) == dict.fromkeys(partitions, 1)
+
+
+async def test_a_member_does_not_keep_a_partition_that_another_had_meanwhile(bus: EmbeddedBus, folder: Path) -> None:
+    partition, listener = TopicPartition("t", 0), Recorder()
+    await bus.publish([NewRecord("t", b"x", partition=0)] * 5)
+    async with EmbeddedBus(folder, clock=CLOCK) as other, other.subscribe("g", ["t"], listener=listener) as sleeper:
+        assert isinstance(sleeper, GroupConsumer)
+        await waiting.assigned(sleeper, 2)
+        await other._link.call(protocol.Leave(consumer=sleeper._number), protocol.Done)  # as a new owner sees it
+        async with waiting.member(bus, "g", ["t"], 2) as heir:
+            await heir.commit(offsets={partition: 4})
+        sleeper.reconnected()
+        with pytest.raises(FencedError):
+            await sleeper.commit(offsets={partition: 1})
+        await eventually(lambda: listener.counts[1:] == [("lost", 1), ("assigned", 1)], "it gets the partition anew")
+        assert sleeper.position(partition) == 4
+        await sleeper.commit(offsets={partition: 5})
 
 
 async def answered(call: Awaitable[object]) -> bool:
