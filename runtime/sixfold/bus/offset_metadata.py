@@ -14,7 +14,6 @@ attempt; nothing is lost.
 from __future__ import annotations
 
 import base64
-import binascii
 import itertools
 from collections.abc import Iterable, Mapping, Sequence
 
@@ -111,7 +110,7 @@ def _numbers_of(prefix: str, text: str, *, group: int) -> Sequence[int]:
         return ()
     try:
         data = base64.b64decode(body + "=" * (-len(body) % 4), altchars=b"-_", validate=True)
-    except binascii.Error:
+    except ValueError:  # also for text that is not ASCII
         return ()
     numbers = _numbers(data)
     return () if numbers is None or len(numbers) % group else numbers

@@ -6,7 +6,7 @@ import random
 from pathlib import Path
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from tests.runtime.sample_events import StoredRows
 
@@ -231,6 +231,7 @@ TEXT = st.text(alphabet="ABCabc-_=09")
 
 
 @given(text=st.text() | TEXT.map(offset_metadata.PREFIX.__add__) | TEXT.map(offset_metadata.ATTEMPTS_PREFIX.__add__))
+@example(text="gaps:ä")
 def test_any_text_decodes_to_valid_ranges_and_attempts(text: str) -> None:
     last = 7
     for start, end in offset_metadata.decode(7, text):
