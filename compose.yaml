@@ -26,6 +26,8 @@ x-kafka: &kafka
     KAFKA_DEFAULT_REPLICATION_FACTOR: 3
     KAFKA_MIN_INSYNC_REPLICAS: 2
     KAFKA_AUTO_CREATE_TOPICS_ENABLE: "false"
+    # Ten years. With the default of seven days, Kafka forgets which dead letters were handled.
+    KAFKA_OFFSETS_RETENTION_MINUTES: 5256000
     # Consumers that say where they stand (SIXFOLD_ZONE) read there.
     KAFKA_REPLICA_SELECTOR_CLASS: org.apache.kafka.common.replica.RackAwareReplicaSelector
     KAFKA_LOG_DIRS: /var/lib/kafka/data
