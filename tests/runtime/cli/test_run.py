@@ -220,7 +220,6 @@ def test_reload_finds_modules_in_the_current_directory(sixfold: Sixfold, monkeyp
     assert run.roots_of(["orders:accept", "no_init.orders:accept"]) == [folder, folder / "no_init"]
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="other systems do not tell a child about its parent's end")
 def test_the_functions_end_if_reload_is_killed(tmp_path: Path) -> None:
     child = "import select; print('ready', flush=True); select.select([], [], [], 30); print('still here')"
     command = f"run.run_reloading({[sys.executable, '-c', child]}, [run.Path({str(tmp_path)!r})])"

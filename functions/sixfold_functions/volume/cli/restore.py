@@ -323,7 +323,7 @@ async def _first_end(fleet: LocalCluster, stopping: asyncio.Event) -> str | None
             task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await asyncio.gather(stop, *waiting, return_exceptions=True)
-    return None if stopping.is_set() else next((waiting[task] for task in done if task in waiting), None)
+    return None if stopping.is_set() else next((name for task, name in waiting.items() if task in done), None)
 
 
 def _last_line(log: str) -> str:

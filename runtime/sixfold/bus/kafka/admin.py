@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from io import BytesIO
 from typing import Any, NamedTuple, TypeVar
 
 import structlog
@@ -13,127 +12,15 @@ from aiokafka import TopicPartition as KafkaPartition
 from aiokafka import errors as kafka
 from aiokafka.admin import AIOKafkaAdminClient, NewPartitions, NewTopic
 from aiokafka.admin.config_resource import ConfigResource, ConfigResourceType
-from aiokafka.protocol.abstract import AbstractType
-from aiokafka.protocol.api import Request, RequestStruct, Response
 from aiokafka.protocol.commit import OffsetFetchRequest
 from aiokafka.protocol.metadata import MetadataRequest
-from aiokafka.protocol.types import Boolean, CompactArray, CompactString, Int16, Int32, Schema, TaggedFields
 
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import validation
 from sixfold.bus.base import BusRefusedError, BusUnavailableError, TopicConflictError, TopicPartition, TopicSpec
-from sixfold.bus.kafka import auth, connection, topic_config
+from sixfold.bus.kafka import auth, connection, raw_protocol, topic_config
 from sixfold.bus.kafka.settings import CONNECT_ATTEMPT_S, KafkaSettings
-
-# Topic ids: a topic that is deleted and created again gets a new id.
-#
-# aiokafka supports the Metadata request up to version 5, but ids need version 10 (KIP-516, Kafka 2.8). This is that
-# version; only the fields in use have names.
-
-NO_ID = bytes(16)
-
-
-class _Uuid(AbstractType):  # type: ignore[misc]  # aiokafka has no types
-    @classmethod
-    def encode(cls, value: bytes) -> bytes:
-        return value
-
-    @classmethod
-    def decode(cls, data: BytesIO) -> bytes:
-        return data.read(16)
-
-
-class _MetadataResponse(Response):  # type: ignore[misc]
-    API_KEY = 3
-    API_VERSION = 10
-    SCHEMA = Schema(
-        ("throttle_time_ms", Int32),
-        (
-            "brokers",
-            CompactArray(
-                ("node_id", Int32),
-                ("host", CompactString("utf-8")),
-                ("port", Int32),
-                ("rack", CompactString("utf-8")),
-                ("tags", TaggedFields),
-            ),
-        ),
-        ("cluster_id", CompactString("utf-8")),
-        ("controller_id", Int32),
-        (
-            "topics",
-            CompactArray(
-                ("error_code", Int16),
-                ("topic", CompactString("utf-8")),
-                ("topic_id", _Uuid),
-                ("is_internal", Boolean),
-                (
-                    "partitions",
-                    CompactArray(
-                        ("error_code", Int16),
-                        ("partition", Int32),
-                        ("leader", Int32),
-                        ("leader_epoch", Int32),
-                        ("replicas", CompactArray(Int32)),
-                        ("isr", CompactArray(Int32)),
-                        ("offline_replicas", CompactArray(Int32)),
-                        ("tags", TaggedFields),
-                    ),
-                ),
-                ("topic_authorized_operations", Int32),
-                ("tags", TaggedFields),
-            ),
-        ),
-        ("cluster_authorized_operations", Int32),
-        ("tags", TaggedFields),
-    )
-
-
-class _MetadataRequest_v10(RequestStruct):  # type: ignore[misc]  # noqa: N801 - as aiokafka names them
-    FLEXIBLE_VERSION = True
-    API_KEY = 3
-    API_VERSION = 10
-    RESPONSE_TYPE = _MetadataResponse
-    SCHEMA = Schema(
-        ("topics", CompactArray(("topic_id", _Uuid), ("topic", CompactString("utf-8")), ("tags", TaggedFields))),
-        ("allow_auto_topic_creation", Boolean),
-        ("include_cluster_authorized_operations", Boolean),
-        ("include_topic_authorized_operations", Boolean),
-        ("tags", TaggedFields),
-    )
-
-
-class TopicVersionsRequest(Request[_MetadataRequest_v10]):  # type: ignore[misc]
-    """Kafka's Metadata request in version 10, which returns topic ids. If `names` is None, it asks for all topics."""
-
-    API_KEY = 3
-
-    def __init__(self, names: Sequence[str] | None) -> None:
-        self._names = names
-
-    def build(self, request_struct_class: Any) -> Any:
-        """Builds the request. aiokafka calls this with the class of the request version that the broker supports."""
-        topics = None if self._names is None else [(NO_ID, name, dict[int, bytes]()) for name in self._names]
-        return request_struct_class(topics, False, False, False, {})
-
-
-class TopicVersion(NamedTuple):
-    """Id and partition count of a topic. A change means that it was created again or extended."""
-
-    topic_id: bytes
-    """`NO_ID` from brokers older than 2.8."""
-    partitions: int
-
-
-def versions(response: Any) -> dict[str, TopicVersion]:
-    """Returns the id and partition count of each topic in a Metadata response. Missing topics are omitted."""
-    return {
-        topic["topic"]: TopicVersion(topic["topic_id"], len(topic["partitions"]))
-        for topic in response.to_object()["topics"]
-        if topic["error_code"] == 0
-    }
-
 
 _T = TypeVar("_T")
 
@@ -275,16 +162,21 @@ class TopicAdmin:
     async def ids(self, names: Iterable[str]) -> dict[str, bytes]:
         """The cluster's topic ids by name. Empty for brokers older than 2.8, which have none."""
         found = await self.versions(names)
-        return {name: version.topic_id for name, version in found.items() if version.topic_id != NO_ID}
+        return {name: version.topic_id for name, version in found.items() if version.topic_id != raw_protocol.NO_ID}
 
-    async def versions(self, names: Iterable[str]) -> dict[str, TopicVersion]:
+    async def versions(self, names: Iterable[str]) -> dict[str, raw_protocol.TopicVersion]:
         """Asks the cluster for the id and partition count of each topic, in one request. Missing topics are omitted."""
-        request = TopicVersionsRequest(list(names))
+        request = raw_protocol.TopicVersionsRequest(list(names))
         try:
-            return versions(await self.call("describing topics", lambda client: client._send_request(request)))
+            return raw_protocol.versions(
+                await self.call("describing topics", lambda client: client._send_request(request))
+            )
         except NotImplementedError:  # raised by aiokafka if the broker is too old for the request
             described = await self.describe(list(names))
-            return {name: TopicVersion(NO_ID, len(entry["partitions"])) for name, entry in described.items()}
+            return {
+                name: raw_protocol.TopicVersion(raw_protocol.NO_ID, len(entry["partitions"]))
+                for name, entry in described.items()
+            }
 
     async def configs(self, names: Sequence[str]) -> dict[str, dict[str, str]]:
         """Settings of topics by name."""

@@ -28,7 +28,7 @@ from sixfold.bus.base import (
     StateNow,
     TopicPartition,
 )
-from sixfold.bus.kafka import admin, auth, connection, offsets, rebalance, record_buffer, transactions
+from sixfold.bus.kafka import admin, auth, connection, offsets, raw_protocol, rebalance, record_buffer, transactions
 from sixfold.bus.kafka.record_buffer import Portion
 from sixfold.bus.kafka.state import store
 from sixfold.bus.kafka.state.restore import Standby
@@ -122,7 +122,7 @@ class KafkaConsumer:
         self._revoke_timeout_s = revoke_timeout_s
         self._client: Any = None
         self._alive_s = 0.0
-        self._versions: dict[str, admin.TopicVersion] = {}
+        self._versions: dict[str, raw_protocol.TopicVersion] = {}
         """Versions of the group's topics when this consumer last took over partitions."""
         self._starts: dict[TopicPartition, int] = {}
         """By partition: the offset at which this consumer started to read."""
@@ -310,7 +310,7 @@ class KafkaConsumer:
         before = self._versions.get(partition.topic)
         return before is not None and partition.partition >= before.partitions
 
-    def _look(self, now: Mapping[str, admin.TopicVersion]) -> None:
+    def _look(self, now: Mapping[str, raw_protocol.TopicVersion]) -> None:
         """Requests a rebalance if topics have changed since this consumer last took over partitions.
 
         `now` has the current id and partition count of each topic.

@@ -19,10 +19,10 @@ from aiokafka import errors as kafka
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import BusRefusedError, BusUnavailableError, FencedError, Listener, TopicPartition
-from sixfold.bus.kafka import admin, connection
+from sixfold.bus.kafka import admin, connection, raw_protocol
 
 _log = logging.getLogger(__name__)
-_Look = Callable[[Mapping[str, admin.TopicVersion]], None]
+_Look = Callable[[Mapping[str, raw_protocol.TopicVersion]], None]
 
 LOOK_S = 2.0
 """Interval between checks for new partitions. Each is one request per process, as cheap as a fetch or a heartbeat."""

@@ -22,7 +22,7 @@ from aiokafka.structs import OffsetAndMetadata
 from sixfold import clock as clocks
 from sixfold.bus import validation
 from sixfold.bus.base import Bus, BusUnavailableError, NewRecord, State, TopicPartition
-from sixfold.bus.kafka import admin, connection, offsets, producer, rebalance
+from sixfold.bus.kafka import admin, connection, offsets, producer, raw_protocol, rebalance
 from sixfold.bus.kafka.admin import TopicAdmin, kafka_partition
 from sixfold.bus.kafka.producer import STOP_S, append, append_rows, new, stop
 from sixfold.bus.kafka.settings import KafkaSettings
@@ -335,7 +335,7 @@ class CommitCoordinator:
         return {log: offset for each in found for log, offset in each.items()}
 
     def _source(self, partition: TopicPartition) -> TopicPartition:
-        return changelog.source(partition, self._topic_ids.get(partition.topic, admin.NO_ID))
+        return changelog.source(partition, self._topic_ids.get(partition.topic, raw_protocol.NO_ID))
 
     def note(self, partition: TopicPartition) -> str:
         """The text that is stored with the partition's committed offset; empty if there is none."""

@@ -28,7 +28,7 @@ from aiokafka.record.memory_records import MemoryRecords
 from sixfold.bus import changes
 from sixfold.bus.base import BusError, BusUnavailableError, TopicPartition, TopicSpec
 from sixfold.bus.embedded import record_batch
-from sixfold.bus.kafka import admin, connection, offsets, topic_config
+from sixfold.bus.kafka import admin, connection, offsets, raw_protocol, topic_config
 from sixfold.bus.kafka.bus import KafkaBus
 
 SETTINGS_S = 30.0
@@ -74,7 +74,7 @@ class KafkaExporter:
     def __init__(self, bus: KafkaBus, without: Sequence[str]) -> None:
         self._shared = bus._shared()
         self._without = re.compile("|".join(without))
-        self._versions: dict[str, admin.TopicVersion] = {}
+        self._versions: dict[str, raw_protocol.TopicVersion] = {}
         self._left_out: list[str] = []
         self._leaders: dict[TopicPartition, int] = {}
         self._replicas: dict[str, int] = {}
@@ -102,7 +102,7 @@ class KafkaExporter:
 
     async def _list_topics(self) -> bool:
         """Reloads the list of topics. Returns whether a topic was created, extended or deleted since the last call."""
-        request = admin.TopicVersionsRequest(None)
+        request = raw_protocol.TopicVersionsRequest(None)
         try:
             answer = await self._shared.admin.call("listing topics", lambda client: client._send_request(request))
         except NotImplementedError as error:
@@ -115,7 +115,7 @@ class KafkaExporter:
                 continue
             if code:  # a topic with an error must not count as deleted
                 raise connection.translation(self._shared.bootstrap, f"describing {name}", kafka.for_code(code)())
-            versions[name] = admin.TopicVersion(topic_id, len(partitions))
+            versions[name] = raw_protocol.TopicVersion(topic_id, len(partitions))
             self._leaders.update({TopicPartition(name, number): leader for _, number, leader, *_ in partitions})
             self._replicas[name] = len(partitions[0][4])
         if versions == self._versions:
