@@ -10,6 +10,7 @@ key.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
 from pathlib import Path
@@ -39,12 +40,20 @@ def path_of(data_dir: Path, name: str = "") -> Path:
 
 
 def _paths(data_dir: Path, name: str) -> list[Path]:
-    """Returns the places of the secret. The first is written; an earlier release may have written the second."""
+    """Returns the places of the secret. The first is written; the second is read too."""
     bases = [Path(runtime)] if (runtime := os.environ.get("XDG_RUNTIME_DIR")) else []
-    if not bases or (os.access(SHARED_MEMORY, os.W_OK) and _file_system(SHARED_MEMORY) in MEMORY):
+    if not bases or _can_use_shared_memory():
         bases.insert(0, SHARED_MEMORY)
     folder = hashlib.sha256(os.fsencode(data_dir.resolve())).hexdigest()[:24]
     return [base / f"sixfold-{os.geteuid()}" / f"kms-{folder}{name}" for base in bases]
+
+
+def _can_use_shared_memory() -> bool:
+    """Returns whether `SHARED_MEMORY` is writable memory, in which no other user has taken this user's folder."""
+    with contextlib.suppress(OSError):
+        if (SHARED_MEMORY / f"sixfold-{os.geteuid()}").lstat().st_uid != os.geteuid():
+            return False
+    return os.access(SHARED_MEMORY, os.W_OK) and _file_system(SHARED_MEMORY) in MEMORY
 
 
 def put(data_dir: Path, held: bytes, name: str = "") -> None:

@@ -179,6 +179,8 @@ def test_a_rotation_keeps_the_settings_that_are_not_given_and_takes_the_others(
         secret(tmp_path, name, name * 31)
         sixfold.json(*rotate, "--seal", "systemd-credential", "--credential", name)
         assert root_key.load(sixfold.data_dir).seal.facts() == {"name": name}
+    secret(tmp_path, "c", "b" * 31)
+    assert "needs a new key" in sixfold.bad(*rotate, "--credential", "c", code=2)
 
 
 def test_a_rotation_changes_nothing_if_its_secret_cannot_be_kept(
@@ -312,6 +314,16 @@ def test_a_rotation_that_is_killed_leaves_a_root_key_that_opens(tmp_path: Path) 
     assert len(killed) > 5
     assert killed[0][1] == "0", "killed before the file was replaced"
     assert (last[0], last[1] > "0") == ("0", True), "the last one was not killed"
+
+
+def test_another_user_cannot_block_the_folder_for_what_unseals(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    other = os.geteuid() + 1
+    (tmp_path / f"sixfold-{other}").mkdir()
+    monkeypatch.setattr(unseal_secrets, "SHARED_MEMORY", tmp_path)
+    monkeypatch.setattr(unseal_secrets, "_file_system", lambda _: "tmpfs")
+    monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path / "own"))
+    monkeypatch.setattr(os, "geteuid", lambda: other)
+    assert unseal_secrets.path_of(tmp_path).is_relative_to(tmp_path / "own")
 
 
 def test_what_unseals_is_kept_in_memory_only(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -205,6 +205,8 @@ def rotate_root(
                 numbers = int(facts.get("needed", NEEDED)), int(facts.get("total", TOTAL))
                 in_token = facts.get("module", ""), facts.get("token", ""), pin_file
                 made = _new(wanted, passphrase_file, numbers, in_token, facts.get("name", NAME))
+            if isinstance(old, CredentialSeal) and made.held() == old.held():
+                raise errors.UsageError("that credential has the current root key; a rotation needs a new key")
             _hand_out(made, shares_dir, as_json=as_json)
             now_ms = clocks.now_ms(clocks.SystemClock())
             after, clear = epochs.rotated(data_dir, opened, document.clear, now_ms, os.urandom)

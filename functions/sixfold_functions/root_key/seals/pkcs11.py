@@ -133,7 +133,7 @@ class TokenSeal(Seal):
         if login in _WRONG_PINS:
             raise RootKeyError(
                 f"token {self._token}: the PIN is wrong, and this process does not try it again; "
-                "enter the current PIN with `sixfold kms unseal`"
+                "enter the current PIN with `sixfold kms unseal`, or restart the process if this PIN is right now"
             )
         request: dict[str, Any] = {
             "do": what,
