@@ -193,7 +193,7 @@ async def run_storage(process: Process) -> None:
             copy.shared.check(origin)
         keys = KeyService(copy, custodian, clock=process.clock)
         keys.begin()
-        if keyring.current is not None and keyring.current.kms_key not in view.kms_keys:
+        if keyring.current is not None and view.kms_keys[-1:] != [keyring.current.kms_key]:
             source, topic = f"/volumes/{volume}/copies/{name}", placement.topics(volume).membership
             record = publisher.record_of(keys.state(), source=source, clock=process.clock, partition=0, topic=topic)
             await bus.publish([record])

@@ -394,6 +394,8 @@ async def test_six_copies_are_encrypted(kms: System, volume: InsideVolume, monke
         (use,) = (await keys(volume, "a1")).keys
         assert (use.current, use.files) == (True, 2)
         assert use.data_key != before["a1"][0].data_key
+        announced = await topics.last_records(volume.bus, placement.topics("default").membership, 100)
+        assert any(use.data_key.encode() in (each.value or b"") for each in announced), "new copies learn of it"
         await volume.stop("a1")
         await volume.start("a1")
         await volume.append_each([MARK + b"after"])

@@ -202,8 +202,11 @@ async def test_a_backup_or_a_replica_that_needs_deleted_records_is_told_so(volum
     async with volume.writer() as writer:
         await trimmed(volume, writer)
         backup = sample_backups.archive_of()
+        service = sample_backups.service(volume, backup)
+        service._former = {"s3://lost"}
         with pytest.raises(uploader.OvertakenError, match="it must have every record"):
-            await sample_backups.service(volume, backup).once()
+            await service.once()
+        assert not service._former, "the nodes keep no records for the earlier place"
         assert backup.pieces == set()
         applied: list[ConsistencyPoint] = []
         async with VolumeReplica(volume.bus, registry=volume.registry, apply=applied.append) as late:

@@ -319,6 +319,7 @@ class BackupService:
             if gone is not None and await self._begin_at_snapshot(gone.compacted_lsn):
                 return await self.step()
             if gone is not None:
+                await self._release_former()  # keeping records cannot close this gap
                 raise OvertakenError(
                     f"{self._archive.url}: the backup of volume {self._archive.volume} ends at LSN "
                     f"{self._tail.last_lsn}, but no available copy has the next records any more ({gone}). "
@@ -412,9 +413,14 @@ class BackupService:
         if last_lsn == self._told[0] and now - self._told[1] < TELL_S:
             return
         await report(self._bus, self._archive.volume, self._archive.url, last_lsn, clock=self._clock)
+        await self._release_former()
+        self._told = last_lsn, now
+
+    async def _release_former(self) -> None:
+        """Tells the nodes to keep no more records for the backup's earlier locations."""
         for url in self._former:
             await report(self._bus, self._archive.volume, url, topics.ABANDONED_LSN, clock=self._clock)
-        self._told, self._former = (last_lsn, now), ()
+        self._former = ()
 
     async def _compare(self, word: VolumeNodeAcknowledged, lsn: int) -> bool:
         """Returns whether the backup and a storage node have the same record at `lsn`.

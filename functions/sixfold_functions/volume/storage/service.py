@@ -411,7 +411,10 @@ class StorageService:
     async def _answer_keys(self) -> None:
         """Answers requests about the node's data keys. Runs as a separate task, because KMS may be slow."""
         while True:
-            answer = await self._keys.answer(await self._keys_asked.get())
+            request = await self._keys_asked.get()
+            answer = await self._keys.answer(request)
+            if request.rotate and not answer.error:  # new nodes take their KMS key from there
+                await self._publish(self._record(answer, self._topics.membership, 0))
             await self._publish(self._record(answer, self._topics.node_replies))
 
     async def _report(self, event: VolumeScrubReported) -> None:
