@@ -58,7 +58,8 @@ async def test_the_buttons_of_deployments_do_what_they_say(tmp_path: Path) -> No
         with mock.patch.object(client, "create") as create:
             (await send(system, "POST", f"pages/{page}", operator, click)).raise_for_status()
         wanted = create.call_args.args[1]
-        assert ("a" * 64 in wanted.location, wanted.revision, wanted.appspec) == (True, "good", "web.yml")
+        assert (wanted.artifact, wanted.revision, wanted.appspec) == ("a" * 64, "good", "web.yml")
+        assert wanted.location == overwritten
         await catalog.write(
             system.process, ("group", "old", None), ("group", "new", catalog.new_group("web", "live", "new"))
         )

@@ -111,7 +111,8 @@ class PushEventPublisher:
         now_ms = clocks.now_ms(self._clock)
         if refs is None:
             refs = self._repositories.refs(name).keys() | published.refs.keys()
-        names = sorted(ref for ref in set(refs) if is_ref_name(ref) and not ref.startswith(reflog.SERVER_REFS))
+        refs = {*refs, *published.deletions}  # a failed attempt may have deleted refs without publishing that
+        names = sorted(ref for ref in refs if is_ref_name(ref) and not ref.startswith(reflog.SERVER_REFS))
         values = read_refs(path, names)
         found: list[reflog.Move] = []
         for ref in names:

@@ -76,9 +76,12 @@ async def _create(request: Request) -> Result:
         options=encoded({member: given[member] for member in _OPTIONS if member in given}),
     )
     # A pipeline names its revision by the commit, and may have the AppSpec elsewhere. Hooks rely on both.
-    alike = (x for x in deployments if location in (revisions.location_of(x), revisions.artifact_location_of(x)))
-    if same := next((each for each in alike if each.appspec), None):
+    if same := next((each for each in deployments if each.appspec and revisions.location_of(each) == location), None):
         wanted = replace(wanted, revision=same.revision, appspec=same.appspec)
+    elif same := _with_artifact(deployments, location):  # hooks get the original location, which is not read again
+        wanted = replace(
+            wanted, revision=same.revision, appspec=same.appspec, artifact=same.artifact, location=same.location
+        )
     async with groups.locked(request, [group]):
         # Another call may have deleted the group or created a deployment in the meantime.
         if ((await catalog.read(process)).group(*names) or {}).get("deploymentGroupId") != group["deploymentGroupId"]:
@@ -156,7 +159,8 @@ async def _registered_revision(request: Request, group: Document, deployments: S
     location = revisions.checked(request.given["revision"])
     if group["computePlatform"] == "Server" and location["revisionType"] not in ("S3", "GitHub"):
         raise AwsError("InvalidRevisionException", "A revision for servers must be in S3 or on GitHub")
-    if revisions.key_of(request.application(name), location) in request.known.all("revision"):
+    is_registered = revisions.key_of(request.application(name), location) in request.known.all("revision")
+    if is_registered or _with_artifact(deployments, location):
         await request.allow_application(name, action="codedeploy:GetApplicationRevision")
     else:
         await request.allow_application(name, action="codedeploy:RegisterApplicationRevision")
@@ -164,6 +168,12 @@ async def _registered_revision(request: Request, group: Document, deployments: S
             changes = revisions.registration(request, request.application(name), location)
             await catalog.write(request.process, *changes)
     return location
+
+
+def _with_artifact(deployments: Sequence[DeploymentChanged], location: Document) -> DeploymentChanged | None:
+    """Returns the first of `deployments` that was downloaded from elsewhere, and whose artifact is at `location`."""
+    downloaded = (each for each in deployments if each.artifact and revisions.location_of(each) != location)
+    return next((each for each in downloaded if revisions.artifact_location_of(each) == location), None)
 
 
 # Reading.

@@ -101,7 +101,7 @@ class Mirror:
                 await publication.before_deletion(name, gone, actor, options)
                 await self._set(dict.fromkeys(gone, reflog.NO_COMMIT), actor, options)
             await self._set(changed, actor, options)
-            await publication.publish(name)  # all refs, because a failed attempt may have deleted some
+            await publication.publish(name, [*wanted, *gone])
         await packing.repack_if_needed(path, repositories.settings)
 
     async def fetch(self, refs: Collection[str], commits: Collection[str]) -> dict[str, str]:
