@@ -400,7 +400,7 @@ def _parsed(schema: Schema, classes: Mapping[type, str]) -> Any:
     parsed = fastavro.parse_schema(schema, named)
     for cls, name in classes.items():
         for info, field in zip(msgspec.structs.fields(cls), named[name]["fields"], strict=True):
-            if "default" in field:
+            if not info.required:  # also if the schema omits the default, because it varies
                 sealed = isinstance(field["type"], dict) and ENCRYPTED in field["type"]
                 field["default"] = b"" if sealed else _datum_of(_default_of(info))
     return parsed

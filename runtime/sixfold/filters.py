@@ -282,7 +282,7 @@ def _folded(text: str) -> str:
 
 
 def _on_text(test: Callable[[str], bool]) -> Test:
-    return lambda value: isinstance(value, str) and test(value)
+    return lambda value: test(value) if isinstance(value, str) else isinstance(value, Decimal) and test(str(value))
 
 
 def _affix(method: str) -> Callable[[Any, str], Test]:

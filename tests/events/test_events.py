@@ -108,7 +108,11 @@ def test_an_optional_tuple_is_read_as_it_was_written(value: tuple[str, ...]) -> 
 
 
 def test_a_default_that_differs_each_time_is_not_in_the_schema() -> None:
-    assert "default" not in avro.schema_of(odd(uuid.UUID, msgspec.field(default_factory=uuid.uuid4)))["fields"][0]
+    cls = odd(uuid.UUID, msgspec.field(default_factory=uuid.uuid4))
+    codec = avro.codec(cls)
+    assert "default" not in codec.schema["fields"][0]
+    older = codec.decode(codec.prefix, codec.resolved({**codec.schema, "fields": []}))
+    assert isinstance(msgspec.structs.astuple(older)[0], uuid.UUID), "an event from before the field is still read"
 
 
 def test_an_alias_can_stand_inside_an_optional_type() -> None:

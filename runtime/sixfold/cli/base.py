@@ -201,10 +201,12 @@ def _located(path: Path) -> tuple[Path, str]:
 def _check_module_names(references: Iterable[str]) -> None:
     """Raises AppReferenceError if two files would be imported under one name, so that one replaces the other."""
     files: dict[str, Path] = {}
+    search_path = [*sys.path]
     for reference in references:
         place, _, attribute = reference.partition(":")
         if place.endswith(".py") and not (attribute and _plain_handler(reference)):
             path, name = _located(Path(place))
+            sys.path[:] = search_path  # an earlier file must not import its modules from this one's folder
             if not files.setdefault(name, path).samefile(path):
                 raise AppReferenceError(
                     f"{files[name]} and {path} are both the module {name}; rename one, or add __init__.py to its folder"

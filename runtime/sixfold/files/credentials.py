@@ -189,6 +189,7 @@ class Verifier:
         if changed_ns == self._seen_ns and self._settled:
             return
         is_settled = self._clock.now() - changed_ns / 1e9 > _SETTLED_S
-        read = (_read(path) for path in sorted(self._folder.glob("*.json")))
+        # Not `glob`: newer versions of Python hide its errors.
+        read = (_read(path) for path in sorted(self._folder.iterdir()) if path.suffix == ".json")
         self._records = [(record["sha256"].encode(), _owner(record)) for record in read if record]
         self._seen_ns, self._settled = changed_ns, is_settled  # not after an error, so that the next call reads again

@@ -271,7 +271,7 @@ class BatchProcessor(Processor):
             return
         blocked: set[object] = set()
         again: list[queues.Item] = []
-        due_s = now_s
+        due_s, has_dropped_rows = now_s, False
         for index, item in enumerate(items):
             record, partition = item
             scope = self._scope(index, record, partition)
@@ -279,6 +279,10 @@ class BatchProcessor(Processor):
                 again.append(item)
                 continue
             error = ctx.failures.get(index)
+            if error is None and has_dropped_rows:
+                # This record saw the rows of a dead letter: with tables, a batch has one partition number.
+                self._again(lane, items[index:], [(len(items) - index, attempt)], now_s)
+                return
             size = 0
             outputs: Sequence[NewRecord] = ()
             rows: State = {}
@@ -306,10 +310,8 @@ class BatchProcessor(Processor):
                 blocked.add(scope)
                 again.append(item)
                 due_s = max(due_s, waiting.at_s)
-            elif ctx[index].wrote_rows and (rest := items[index + 1 :]):
-                # The later records saw the rows of this dead letter: with tables, a batch has one partition number.
-                self._again(lane, rest, [(len(rest), attempt)], now_s)
-                return
+            else:
+                has_dropped_rows = has_dropped_rows or ctx[index].wrote_rows
         if again:
             self._again(lane, again, [(len(again), attempt + 1)], due_s)
 

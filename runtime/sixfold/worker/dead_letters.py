@@ -274,6 +274,8 @@ def _smaller(letter: NewRecord, why: str) -> NewRecord:
 REDRIVES_MAX = 3
 """A dead letter that was redriven this often is redriven again only with force."""
 RATE_PER_S = 50.0
+DROP_CHUNK = 500
+"""Dead letters per commit of `drop`. With shared topics, the gaps between more of them may not fit in one."""
 CHUNK_S = 0.1
 """Duration of one chunk of a rate-limited redrive."""
 
@@ -311,7 +313,9 @@ async def unknown_functions(bus: Bus, known: Collection[AnyFunction]) -> dict[st
     found: dict[str, AnyFunction] = {}
     for topic in sorted(await bus.topics()):
         users = {function.name for function in known if function.dead_letter_topic == topic}
-        if users or topic.endswith(".dlq"):
+        # The default topic of a known function is its own, and reading all of it would take long.
+        is_default = any(topic == f"{name}.dlq" for name in users)
+        if (users or topic.endswith(".dlq")) and not is_default:
             for name, source in (await _writers(bus, TopicPartition(topic, 0))).items():
                 if name not in users and (name or not users):
                     name = name or topic.removesuffix(".dlq")
@@ -437,8 +441,8 @@ class DeadLetters:
         Their records stay in the dead-letter topic.
         """
         dropped = [each.number async for each in self._chosen(numbers)]
-        if dropped:
-            await self._mark(dropped, [])
+        for start in range(0, len(dropped), DROP_CHUNK):
+            await self._mark(dropped[start : start + DROP_CHUNK], [])
         return dropped
 
     async def _chosen(self, numbers: Collection[int] | None) -> AsyncIterator[ListedDeadLetter]:
@@ -477,7 +481,7 @@ class DeadLetters:
         if list(offset_metadata.decode(base, note)) != ranges:
             raise TooManyGapsError(
                 f"{self._tp.topic}: {len(ranges):,} separate dead letters were handled out of order; continue "
-                f"with the oldest, from number {base}"
+                f"with the oldest, from number {base}. If functions share this topic, that one may be another's"
             )
         await self._consumer.commit(records=records, offsets={self._tp: base}, metadata={self._tp: note}, atomic=True)
         self._handled, self._base = handled, base

@@ -158,6 +158,20 @@ async def test_rows_are_visible_within_a_batch_and_stored_for_handled_records(
         assert await harness.table(add, "sums") == {**rows, "9": 1}
 
 
+async def test_records_that_all_fail_after_writing_rows_cost_one_call() -> None:
+    @function(on=Order, tables=["sums"], batch=Batch(size=4, window_s=0))
+    async def add(orders: list[Order], ctx: BatchContext) -> None:
+        calls.append(len(orders))
+        for index in range(len(orders)):
+            ctx[index].table("sums").put("sum", index)
+            ctx.fail(index, PermanentError("never"))
+
+    calls: list[int] = []
+    async with Harness(add, topics=ONE) as harness:
+        await deliver(harness, *orders(4))
+        assert (sum(calls), len(await harness.dead_letters(add)), await harness.table(add, "sums")) == (4, 4, {})
+
+
 async def test_an_unexpected_error_of_decoding_parks_only_its_record(monkeypatch: pytest.MonkeyPatch) -> None:
     handled: list[int] = []
     take, failures = batched(noting(handled)), [KeyError("odd"), BusUnavailableError("away")]

@@ -66,6 +66,7 @@ async def test_a_filter_can_use_each_part_of_a_record(pattern: Any, expected: li
         ({"attributes": {"source": ["/0.30"]}}, [0]),
         ({"value": {"price": [{"numeric": [">", 0, "<=", 0.3]}]}}, [0]),
         ({"value": {"price": [0.3, "5.00"]}}, [0, 1]),
+        ({"value": {"price": [{"suffix": ".00"}]}}, [1]),
     ],
 )
 async def test_a_filter_sees_decimals_and_structured_attributes(pattern: Any, expected: list[int]) -> None:
