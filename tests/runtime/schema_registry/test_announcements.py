@@ -6,6 +6,7 @@ import asyncio
 import json
 import subprocess
 import sys
+import uuid
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -182,7 +183,7 @@ async def test_every_publisher_announces_its_schemas(
 async def test_a_reader_finds_newly_announced_schemas(bus: Bus, names: Names) -> None:
     versions: list[Any] = [
         type("Car", (Event,), {"__annotations__": {name: str}, "__module__": __name__}, type=names("car"))
-        for name in ("plate", "number")
+        for name in (f"field_{uuid.uuid4().hex}" for _ in range(2))  # a broker keeps the schemas of earlier runs
     ]
     schemas = announcements.AnnouncedSchemas(bus, CLOCK)
     for cls in versions:
