@@ -251,7 +251,7 @@ def test_check_reports_a_symbol_that_a_reader_would_reject(
 
 
 def test_check_reports_a_class_that_is_gone_or_differs_from_its_frozen_version(tmp_path: Path) -> None:
-    compatibility.freeze(tmp_path, [painted(Two)])
+    assert compatibility.freeze(tmp_path, [painted(Two)]) == [tmp_path / "painted" / "v1.avsc"]
     path = tmp_path / "painted" / "v1.avsc"
     path.write_text(json.dumps({**json.loads(path.read_text()), "doc": "Other words."}))
     assert compatibility.check(tmp_path, [painted(Two)]) == []

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import structlog
-from aiokafka.conn import AIOKafkaConnection
+from aiokafka.client import AIOKafkaClient
 from aiokafka.protocol.produce import ProduceRequest
 from tests.support import buses, waiting
 
@@ -145,16 +145,16 @@ class _Told:
 
     async def stop_at_next_row(self) -> None:
         """Stop this process (SIGSTOP) just before its next row is sent to the broker."""
-        send = AIOKafkaConnection.send
+        send = AIOKafkaClient.send
 
-        def stopping(connection: Any, request: Any, expect_response: bool = True) -> Any:
+        def stopping(client: Any, node: int, request: Any, **options: Any) -> Any:
             topics = request._topics if isinstance(request, ProduceRequest) else ()
             if any(topic.endswith(topic_config.CHANGELOG_SUFFIX) for topic, _ in topics):
-                AIOKafkaConnection.send = send
+                AIOKafkaClient.send = send
                 os.kill(os.getpid(), signal.SIGSTOP)
-            return send(connection, request, expect_response)
+            return send(client, node, request, **options)
 
-        AIOKafkaConnection.send = stopping
+        AIOKafkaClient.send = stopping
 
     async def own_bytes(self) -> int:
         text = await asyncio.to_thread(Path("/proc/self/status").read_text)

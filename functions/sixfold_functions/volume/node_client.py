@@ -145,7 +145,7 @@ class NodeClient:
     async def keys(
         self, copy: str, *, rotate: bool = False, reencrypt: bool = False, timeout_s: float = 2.0
     ) -> VolumeKeysReplied:
-        """Asks the node `copy` which data keys its log files use. With `rotate`, it first creates a new key.
+        """Asks the node named `copy` which data keys its log files use. With `rotate`, it first creates a new key.
 
         With `reencrypt`, the node then re-encrypts its older files under the new key. Raises NodeUnavailableError. If
         the node cannot create a key, the reply says why.

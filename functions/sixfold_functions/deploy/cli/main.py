@@ -380,7 +380,7 @@ def rollback(
 
 
 async def _request_before(process: Process, bad: DeploymentChanged) -> DeploymentRequested:
-    """Returns a request that undoes the deployment `bad`: it deploys the last other revision that succeeded earlier."""
+    """Returns a request that undoes the deployment `bad`: it deploys the last good revision before that of `bad`."""
     known, earlier = await catalog.read(process), (await client.history(process)).newest_first(bad.group_id)
     group = known.all("group").get(bad.group_id)
     good = [

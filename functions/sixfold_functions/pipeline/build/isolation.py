@@ -36,7 +36,7 @@ class IsolationError(errors.SixfoldError):
 
 @dataclass(frozen=True, kw_only=True)
 class Isolation:
-    """How the shell of a build is started."""
+    """How a build is kept apart from the machine: the settings with which its shell is started."""
 
     run: str
     folder: Path
