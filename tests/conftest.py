@@ -5,6 +5,7 @@ from __future__ import annotations
 import collections
 import gc
 import os
+import pwd
 import shutil
 import signal
 from collections.abc import AsyncIterator, Iterator
@@ -13,7 +14,7 @@ from typing import NoReturn
 
 import pytest
 import structlog
-from tests.support import brokers, buses, naming, patience
+from tests.support import brokers, buses, naming, patience, programs, users
 
 from sixfold.bus.base import Bus
 
@@ -53,12 +54,43 @@ def missing(reason: str) -> NoReturn:
     pytest.skip(reason)
 
 
-@pytest.fixture(params=["root", "nobody"])
+def require(program: str) -> None:
+    """Puts a program of `programs.PACKAGES` on the PATH, or skips the test if that is not possible."""
+    if problem := programs.provide(program):
+        missing(problem)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Provides the programs of the marker `needs`, before any fixture starts."""
+    programs.provide("bwrap")  # for every test, so that it does not depend on their order whether there is a sandbox
+    for marker in item.iter_markers("needs"):
+        for program in marker.args:
+            require(program)
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Says what was skipped and what to install, in one line for each reason."""
+    reports = terminalreporter.stats.get("skipped", [])
+    reasons = collections.Counter(report.longrepr[2].removeprefix("Skipped: ") for report in reports)
+    if reasons:
+        terminalreporter.section("skipped, because this machine lacks something", yellow=True)
+    for reason, count in reasons.most_common():
+        terminalreporter.write_line(f"{count:5} {'test ' if count == 1 else 'tests'}  {reason}")
+
+
+@pytest.fixture(params=["root", "ordinary"])
 def user(request: pytest.FixtureRequest) -> str:
-    """Root and an ordinary user, for `tests.support.users`."""
+    """The names of root and of an ordinary user in turn, for `tests.support.users`."""
     if os.geteuid() != 0:
-        missing("only root can try this as two users")
-    return str(request.param)
+        if request.param == "root":
+            missing("this needs root; run the tests as root, for example in a virtual machine")
+        return pwd.getpwuid(os.geteuid()).pw_name
+    if request.param == "root":
+        return "root"
+    if problem := users.switch_problem():
+        missing(problem)
+    return "nobody"
 
 
 @pytest.fixture
@@ -102,7 +134,7 @@ def java() -> None:
     """What starts Kafka from its jars, for tests that kill brokers."""
     absent = [tool for tool in ("java", "mvn") if shutil.which(tool) is None]
     if absent:
-        missing(f"{' and '.join(absent)} is missing, so no broker of its own can be started for this test")
+        missing(f"{' and '.join(absent)} is missing; install the packages default-jre-headless and maven")
 
 
 @pytest.fixture(scope="session")

@@ -5,12 +5,13 @@ apt works with its own lists in that folder. It checks the signatures, and fetch
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
 import re
 import shutil
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from sixfold.errors import SixfoldError
@@ -18,6 +19,9 @@ from sixfold.files.lock import FileLock
 
 TIMEOUT_S = 600
 """Time limit of each call of apt or dpkg."""
+FETCH_VARIABLE = "SIXFOLD_FETCH_PROGRAMS"
+"""With `always`, Sixfold runs HAProxy and MariaDB from Debian's packages in its cache, even if they are installed."""
+PROGRAM_DIRECTORIES = ("usr/bin", "usr/sbin", "bin", "sbin")
 _VERSION = re.compile(r"\d+\.\d+\.\d+\S*")
 
 
@@ -32,7 +36,8 @@ class Programs:
     """
 
     def __init__(self, root: Path | None = None) -> None:
-        binaries = [str(root / "usr" / name) for name in ("bin", "sbin")] if root else []
+        self.root = root
+        binaries = [str(root / name) for name in PROGRAM_DIRECTORIES] if root else []
         self.environment = {"PATH": os.pathsep.join([*binaries, os.environ.get("PATH", os.defpath), "/usr/sbin"])}
         if root:
             libraries = sorted(
@@ -54,12 +59,37 @@ class Programs:
         return found.group() if found else said.splitlines()[0]
 
 
+def cache_directory() -> Path:
+    """Returns the directory into which packages are unpacked."""
+    return Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")) / "sixfold" / "debian"
+
+
+def find(name: str, packages: Sequence[str], check: Callable[[Programs], object] | None = None) -> Programs:
+    """Returns the machine's programs if the program `name` is installed, or else fetches `packages`.
+
+    `check` replaces the search for `name`: it raises PackageError if the machine's programs are not sufficient. The
+    call blocks. Raises PackageError.
+    """
+    setting = os.environ.get(FETCH_VARIABLE, "")
+    if setting not in ("", "always"):
+        raise PackageError(f"expected {FETCH_VARIABLE} to be `always` or empty, found {setting!r}")
+    if not setting:
+        installed = Programs()
+        with contextlib.suppress(PackageError):
+            if check is None:
+                installed.path(name)
+            else:
+                check(installed)
+            return installed
+    return fetch(name, packages)
+
+
 def fetch(name: str, packages: Sequence[str]) -> Programs:
     """Downloads and unpacks Debian `packages` unless they are cached. Returns their programs. Raises PackageError."""
     for tool in ("apt-get", "dpkg"):
         if shutil.which(tool) is None:
             raise PackageError(f"{name} comes from Debian's packages, and this machine has no {tool}")
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")) / "sixfold" / "debian"
+    cache = cache_directory()
     home = cache / f"{name}-{hashlib.sha256(' '.join(packages).encode()).hexdigest()[:12]}"
     complete, lock = home / "complete", FileLock(cache / f"{name}.lock")
     try:

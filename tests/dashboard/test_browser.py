@@ -59,7 +59,7 @@ class Visit(NamedTuple):
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def visit(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Visit]:
     if browsers.program() is None:
-        missing("Chromium is not installed")
+        missing("Chromium is missing; install the package chromium")
     folder = tmp_path_factory.mktemp("dashboard")
     scene = Scene(folder)
     await scene.start()

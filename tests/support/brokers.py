@@ -58,7 +58,7 @@ def found() -> Iterator[str]:
     missing = [tool for tool in ("java", "mvn") if shutil.which(tool) is None]
     if missing:
         raise NoBrokerError(
-            f"SIXFOLD_TEST_KAFKA is not set; {reason}; and to start Kafka from its jars {' and '.join(missing)} is missing"
+            f"install Java 17 and Maven (packages default-jre-headless and maven), or set SIXFOLD_TEST_KAFKA ({reason})"
         )
     with local() as bootstrap:
         yield bootstrap

@@ -63,19 +63,19 @@ def programs() -> debian.Programs:
 
     This call blocks. Raises PackageError.
     """
-    own = debian.Programs()
-    with contextlib.suppress(debian.PackageError):
-        own.path("mariadb-install-db")
-        own.path("mariadb")
-        _plugins(own)
-        return own
     try:
-        return debian.fetch("mariadb", PACKAGES)
+        return debian.find("mariadb", PACKAGES, _check_complete)
     except debian.PackageError as error:
         raise debian.PackageError(
             f"{error}. Install MariaDB 10.11 or newer with its client (the package is usually mariadb-server), so "
             "that mariadbd is on the PATH"
         ) from error
+
+
+def _check_complete(programs: debian.Programs) -> None:
+    programs.path("mariadb-install-db")
+    programs.path("mariadb")
+    _plugins(programs)
 
 
 def _base(found: debian.Programs) -> Path:

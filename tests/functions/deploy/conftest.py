@@ -6,8 +6,21 @@ from collections.abc import AsyncIterator, Iterator
 
 import pytest
 import pytest_asyncio
+from tests.conftest import missing
 from tests.functions.deploy.cloud import Cloud, running_cloud
 from tests.functions.deploy.local_system import System, running_system
+
+from sixfold.errors import UsageError
+from sixfold_functions.deploy.traffic import service
+
+
+@pytest.fixture(scope="session")
+def needs_haproxy() -> None:
+    """Fetches HAProxy if the machine lacks it, or skips the test if that is not possible."""
+    try:
+        service.programs()
+    except UsageError as error:
+        missing(str(error))
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

@@ -7,6 +7,7 @@ import contextlib
 import dataclasses
 import itertools
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -353,6 +354,8 @@ async def test_a_playbook_runs_in_the_sandbox_with_its_files_and_variables(one: 
 async def test_a_playbook_runs_as_another_user(one: System) -> None:
     if os.geteuid() != 0:
         missing("scripts run as another user only where the agent is root")
+    if shutil.which("ansible-playbook", path=os.defpath) is None:  # the one in .venv may be closed to other users
+        missing("ansible-playbook is not installed for all users; install the package ansible-core")
     with tempfile.TemporaryDirectory(prefix="sixfold-ansible-test-") as folder:
         os.chmod(folder, 0o777)
         spec = f"{ANSIBLE}        target: {folder}\n      runas: nobody\n"

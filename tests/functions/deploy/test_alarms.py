@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shutil
 import socket
 import subprocess
 from collections.abc import Iterator
@@ -32,10 +31,10 @@ def patient_queries(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(scope="module")
 def prometheus(cloud: Cloud, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The URL of a Prometheus without targets."""
-    program = shutil.which("prometheus") or conftest.missing("there is no Prometheus; install the package prometheus")
+    conftest.require("prometheus")
     folder = tmp_path_factory.mktemp("prometheus")
     (folder / "empty.yml").touch()
-    words = [program, "--config.file=empty.yml", "--storage.tsdb.path=data", "--web.listen-address=127.0.0.1:0"]
+    words = ["prometheus", "--config.file=empty.yml", "--storage.tsdb.path=data", "--web.listen-address=127.0.0.1:0"]
     with (folder / "log").open("wb") as log, subprocess.Popen(words, cwd=folder, stderr=log) as process:
         try:
             listening = re.compile(r'"Listening on".* address=(127\.0\.0\.1:[1-9]\d*)')

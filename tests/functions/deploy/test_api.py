@@ -295,7 +295,7 @@ def test_an_instances_address_is_checked_and_its_deregistration_revokes_its_cred
 
 
 @pytest.fixture
-def balancer(cloud: Cloud, tmp_path: Path) -> Iterator[str]:
+def balancer(needs_haproxy: None, cloud: Cloud, tmp_path: Path) -> Iterator[str]:
     """The name of a load balancer with a real HAProxy, and healthy servers at `ADDRESSES`."""
     with cloud.loop.wrap_async_context_manager(running_site(cloud.system, tmp_path)) as site:
         yield site.balancer.name

@@ -61,8 +61,15 @@ class Site:
             f" server a {ADDRESSES['a']}:{self.balancer.instance_port} check\n"
         )
         old = [str(each.pid) for each in self.processes if each.returncode is None]
-        words = [service.programs().path("haproxy"), "-db", "-f", str(self.folder / "haproxy.cfg")]
-        started = await asyncio.create_subprocess_exec(*words, *(["-sf", *old] if old else []), pass_fds=[front, admin])
+        programs = service.programs()
+        words = [
+            programs.path("haproxy"),
+            "-db",
+            "-f",
+            str(self.folder / "haproxy.cfg"),
+            *(["-sf", *old] if old else []),
+        ]
+        started = await asyncio.create_subprocess_exec(*words, pass_fds=[front, admin], env=programs.environment)
         self.processes.append(started)
 
         async def answers() -> bool:
@@ -141,7 +148,9 @@ async def running_site(system: System, tmp_path: Path, *, unix: bool = False) ->
 
 
 @pytest_asyncio.fixture(loop_scope="module")
-async def site(system: System, tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Site]:
+async def site(
+    needs_haproxy: None, system: System, tmp_path: Path, request: pytest.FixtureRequest
+) -> AsyncIterator[Site]:
     for name, address in ADDRESSES.items():
         await registration.register(system.process, name, tags={"Address": address})
     async with running_site(system, tmp_path, unix=getattr(request, "param", "") == "unix") as running:

@@ -22,6 +22,8 @@ from sixfold_functions.deploy.agent import hook_script
 from sixfold_functions.deploy.agent.service import folder_of
 from sixfold_functions.deploy.agent.state_folder import Folder
 
+pytestmark = pytest.mark.needs("bwrap")
+
 SECRET = "the-secret-of-the-operator"
 
 

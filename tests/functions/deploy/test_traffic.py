@@ -34,7 +34,12 @@ from sixfold_functions.deploy import catalog, client, fleet, model
 from sixfold_functions.deploy.traffic import balancer as balancers
 from sixfold_functions.deploy.traffic import haproxy
 
-pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.asyncio(loop_scope="module"),
+    pytest.mark.slow,
+    pytest.mark.timeout(600),
+    pytest.mark.usefixtures("needs_haproxy"),
+]
 NUMBERS = itertools.count()
 PORT = 8481
 SERVER = f"""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import json
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -18,7 +17,7 @@ import pytest
 from botocore.config import Config
 from botocore.exceptions import ClientError
 from tests.clients.cases import REGION
-from tests.conftest import missing
+from tests.conftest import require
 from tests.functions.deploy.cloud import Json, refusal, unique
 from tests.functions.git.cloud import Cloud, running_cloud
 from tests.functions.git.git_client import GitFailedError, git_of
@@ -490,8 +489,7 @@ def test_the_commands_say_why_they_refuse(
 @pytest.mark.timeout(900)
 def test_a_team_that_types_what_the_page_shows_merges_its_change(tmp_path: Path) -> None:
     """Everybody has the page's policy and an own home folder; only the operator has the data folder."""
-    if not shutil.which("curl"):
-        missing("curl is not installed")
+    require("curl")
     with running_cloud(Cloud, tmp_path / "data") as cloud:
         cloud.api.create_repository(repositoryName="shop")
         cloud.api.put_file(repositoryName="shop", branchName="main", filePath="README.md", fileContent="shop")

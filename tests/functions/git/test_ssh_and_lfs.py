@@ -40,7 +40,7 @@ from sixfold_functions.git.client import GitRepositories, LfsObjectError
 from sixfold_functions.git.review import protection
 from sixfold_functions.git.transport import ssh_access
 
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.needs("git-lfs", "ssh")]
 both_ways = pytest.mark.parametrize("way", ["http", "ssh"])
 NUMBERS = itertools.count()
 CONTENT = random.Random(24).randbytes(600_000)

@@ -16,7 +16,7 @@ import msgspec
 import pytest
 from tests.functions.kms.local_system import running_system
 from tests.functions.root_key.test_root_key import CHEAP, PASSPHRASE
-from tests.functions.root_key.test_seals import MODULE, PIN
+from tests.functions.root_key.test_seals import PIN, softhsm_module
 from tests.functions.root_key.test_seals import softhsm as softhsm
 from tests.runtime.cli.commands import Sixfold
 from tests.support import buses
@@ -202,7 +202,7 @@ def test_the_root_key_moves_into_a_token_and_out_of_it(sixfold: Sixfold, tmp_pat
     pin = secret(tmp_path, "pin", PIN)
     root_key.create(sixfold.data_dir)
     before = root_key.open_root(sixfold.data_dir)
-    in_token = ("--seal", "pkcs11", "--module", MODULE, "--token", "sixfold", "--pin-file", pin)
+    in_token = ("--seal", "pkcs11", "--module", softhsm_module(), "--token", "sixfold", "--pin-file", pin)
     assert (sixfold.json("kms", "rotate-root", *in_token))["seal"] == "pkcs11"
     first = root_key.load(sixfold.data_dir).seal
     assert root_key.open_root(sixfold.data_dir).master == before.master

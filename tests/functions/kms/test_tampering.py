@@ -183,7 +183,7 @@ def node(*words: str) -> subprocess.CompletedProcess[str]:
     try:
         return subprocess.run(["node", str(VERIFIER), *words], capture_output=True, text=True, timeout=30, check=False)
     except FileNotFoundError:
-        missing("node is not installed")
+        missing("node is missing; install the package nodejs")
 
 
 def test_a_second_opinion_agrees_on_every_case(files: Files) -> None:

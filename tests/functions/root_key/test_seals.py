@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import random
-import shutil
 import subprocess
 import sys
 from collections.abc import Callable
@@ -14,7 +13,8 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from tests.conftest import missing
+from tests.conftest import require
+from tests.support import programs
 from tests.support.waiting import eventually
 
 from sixfold.clock import SystemClock
@@ -25,7 +25,6 @@ from sixfold_functions.root_key.seals.passphrase import Cost, PassphraseSeal
 from sixfold_functions.root_key.seals.pkcs11 import TokenSeal
 from sixfold_functions.root_key.seals.seal import RootKeyError, Seal, SealedError, UnsealSecret
 
-MODULE = "/usr/lib/softhsm/libsofthsm2.so"
 CONTENT, AAD = b"every other key" * 40, b"what the file says in clear"
 PASSPHRASE, PIN = "correct horse battery", "482915"
 
@@ -77,7 +76,7 @@ def _credential(tmp_path: Path) -> Kept:
 
 
 def _token(tmp_path: Path) -> Kept:
-    seal = TokenSeal.new(MODULE, "sixfold", PIN)
+    seal = TokenSeal.new(softhsm_module(), "sixfold", PIN)
     return Kept(seal, UnsealSecret(pin=PIN), UnsealSecret(pin="000000"), UnsealSecret())
 
 
@@ -90,16 +89,32 @@ KINDS: dict[str, Callable[[Path], Kept]] = {
 }
 
 
+def softhsm_module() -> str:
+    """The path of SoftHSM's PKCS#11 library."""
+    return str(programs.prefix("softhsm2-util") / "usr/lib/softhsm/libsofthsm2.so")
+
+
 @pytest.fixture
 def softhsm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A token of this test's own."""
-    if not Path(MODULE).exists() or shutil.which("softhsm2-util") is None:
-        missing("SoftHSM2: apt-get install softhsm2")
+    require("softhsm2-util")
     tokens, config = tmp_path / "tokens", tmp_path / "softhsm2.conf"
     tokens.mkdir()
     config.write_text(f"directories.tokendir = {tokens}\nobjectstore.backend = file\nlog.level = ERROR\n")
     monkeypatch.setenv("SOFTHSM2_CONF", str(config))
-    made = ["softhsm2-util", "--init-token", "--free", "--label", "sixfold", "--pin", PIN, "--so-pin", "73519204"]
+    made = [
+        "softhsm2-util",
+        "--module",
+        softhsm_module(),
+        "--init-token",
+        "--free",
+        "--label",
+        "sixfold",
+        "--pin",
+        PIN,
+        "--so-pin",
+        "73519204",
+    ]
     subprocess.run(made, check=True, capture_output=True)
     return tokens
 
@@ -194,11 +209,11 @@ def test_shares_may_come_one_after_another_and_say_where_they_belong() -> None:
 
 
 def test_the_root_key_cannot_be_read_out_of_the_token(softhsm: Path) -> None:
-    seal = TokenSeal.new(MODULE, "sixfold", PIN)
+    seal = TokenSeal.new(softhsm_module(), "sixfold", PIN)
     wrapped = seal.wrap(CONTENT, AAD)
     import pkcs11
 
-    with pkcs11.lib(MODULE).get_token(token_label="sixfold").open(user_pin=PIN) as session:
+    with pkcs11.lib(softhsm_module()).get_token(token_label="sixfold").open(user_pin=PIN) as session:
         key = session.get_key(object_class=pkcs11.ObjectClass.SECRET_KEY, id=bytes.fromhex(seal.facts()["key"]))
         assert (key[pkcs11.Attribute.SENSITIVE], key[pkcs11.Attribute.EXTRACTABLE]) == (True, False)
         with pytest.raises(pkcs11.exceptions.AttributeSensitive):
@@ -220,7 +235,7 @@ def test_the_root_key_cannot_be_read_out_of_the_token(softhsm: Path) -> None:
 
 
 def test_a_wrong_pin_is_sent_to_the_token_only_once(softhsm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    seal = TokenSeal(MODULE, "sixfold", softhsm.as_posix().encode().hex())
+    seal = TokenSeal(softhsm_module(), "sixfold", softhsm.as_posix().encode().hex())
     for _ in range(2):
         with pytest.raises(RootKeyError, match="PIN is wrong"):
             seal.open(UnsealSecret(pin="000000"))
@@ -232,7 +247,7 @@ def test_a_wrong_pin_is_sent_to_the_token_only_once(softhsm: Path, monkeypatch: 
 async def test_a_process_gets_its_keys_when_the_token_is_back(
     softhsm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    root_key.create(tmp_path, seal=TokenSeal.new(MODULE, "sixfold", PIN))
+    root_key.create(tmp_path, seal=TokenSeal.new(softhsm_module(), "sixfold", PIN))
     monkeypatch.setattr(root_key, "given", lambda _: UnsealSecret(pin=PIN))
     monkeypatch.setattr(vault, "WATCH_S", 0.01)
     monkeypatch.setattr(vault, "RETRY_S", 0, raising=False)
@@ -247,7 +262,7 @@ async def test_a_process_gets_its_keys_when_the_token_is_back(
 def test_a_module_that_kills_its_process_takes_nobody_with_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "executable", "/bin/false")
     with pytest.raises(RootKeyError, match="crashed"):
-        TokenSeal.new(MODULE, "sixfold", PIN)
+        TokenSeal.new(softhsm_module(), "sixfold", PIN)
     assert "problem" in pkcs11_process.answer(
         {"do": "find", "module": str(tmp_path), "token": "x", "key": "", "pin": ""}
     )

@@ -48,12 +48,8 @@ async def current(bus: Bus, registry: TypeRegistry) -> list[dict[str, str]]:
 
 def programs() -> debian.Programs:
     """Finds the installed HAProxy, or else downloads Debian's package to the user's cache. Raises UsageError."""
-    with contextlib.suppress(debian.PackageError):
-        installed = debian.Programs()
-        installed.path("haproxy")
-        return installed
     try:
-        return debian.fetch("haproxy", ["haproxy"])
+        return debian.find("haproxy", ["haproxy"])
     except debian.PackageError as error:
         raise UsageError(f"there is no HAProxy; install the package haproxy, 2.6 or newer ({error})") from error
 

@@ -28,6 +28,7 @@ JUNIT = """<testsuites><testsuite><testcase classname="a" name="good"/><testcase
 <testcase classname="a" name="bad"><failure message="1 != 2">line 3</failure></testcase></testsuite></testsuites>"""
 
 
+@pytest.mark.needs("bwrap")
 async def test_one_shell_runs_the_commands_until_one_fails(machine: Machine) -> None:
     cases: list[tuple[tuple[str, ...], str, str]] = [
         (("mkdir a; cd a", "export X=1; Y=2; f() { echo $X$Y; }", "f; basename $PWD"), "12\na", ""),
@@ -165,6 +166,7 @@ async def test_a_build_has_the_content_of_lfs_files(machine: Machine) -> None:
     assert (await machine.build("cat a.bin"))[1] == "large"
 
 
+@pytest.mark.needs("bwrap")
 async def test_a_command_that_hangs_is_asked_to_end_and_ended_with_all_that_it_started(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -194,6 +196,7 @@ def ended(work: Work, status: str) -> PipelineProgressed:
     return PipelineProgressed(**where, action="build", run=work.run, status=status, reason="", origin=None, at_ms=0)
 
 
+@pytest.mark.needs("bwrap")
 async def test_a_build_that_is_stopped_leaves_nothing_behind(machine: Machine) -> None:
     work = await machine.start(machine.work(WAIT))
     folder = await machine.waiting(work)

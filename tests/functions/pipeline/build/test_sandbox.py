@@ -25,6 +25,8 @@ from sixfold_functions import sandbox
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.pipeline.build import build_user, isolation, processes
 
+pytestmark = pytest.mark.needs("bwrap")
+
 SECRET = "the-secret-of-the-operator"
 HOG = "python3 -c 'import time; kept = b\"x\" * (30 << 20); time.sleep(600)'"
 Check = Callable[[Machine], Awaitable[None]]
@@ -40,11 +42,7 @@ def as_each_user(check: Check) -> Callable[[str], None]:
     def test(user: str) -> None:
         with tempfile.TemporaryDirectory(prefix="sixfold-builds-") as name:
             users.give(Path(name), user)
-            # Root comes first, and imports what the other user may not be able to read.
-            if user == "root":
-                asyncio.run(run(Path(name)))
-            else:
-                assert users.run_as(user, lambda: str(asyncio.run(run(Path(name))))) == "None"
+            assert users.run_as(user, lambda: str(asyncio.run(run(Path(name))))) == "None"
 
     test.__doc__ = check.__doc__
     return test
