@@ -30,16 +30,6 @@ IDLE_S = 60.0
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
-def modules() -> int:
-    """Python modules of the package."""
-    return sum(1 for root in ROOTS for _ in (ROOT / root).rglob("*.py"))
-
-
-def test_lines() -> int:
-    """Lines of Python below `tests`."""
-    return sum(len(path.read_bytes().splitlines()) for path in (ROOT / "tests").rglob("*.py"))
-
-
 @contextlib.contextmanager
 def system(*options: str) -> Iterator[tuple[Path, float]]:
     """Runs `sixfold up` with `options` in a new folder. Yields the folder, and the seconds until it was ready."""
@@ -133,7 +123,6 @@ def idle_cpu_percent(data_dir: Path) -> float:
     return (cpu_s(data_dir) - before) / (time.perf_counter() - begun) * 100
 
 
-AT_REST: dict[str, Callable[[], float]] = {"modules": modules, "test_lines": test_lines}
 RUNNING: dict[str, Callable[[Path], float]] = {
     "idle_cpu_percent": idle_cpu_percent,
     "pss_mb": pss_mb,
@@ -144,14 +133,14 @@ OWN_SYSTEM: dict[str, Callable[[], float]] = {"pss_only_mb": pss_only_mb, "ready
 
 def main(keys: list[str]) -> None:
     """Measure `keys`, all unless some are given."""
-    known = [*AT_REST, *RUNNING, *OWN_SYSTEM]
+    known = [*RUNNING, *OWN_SYSTEM]
     if unknown := set(keys) - set(known):
         sys.exit(f"unknown: {', '.join(sorted(unknown))}; expected some of {', '.join(known)}")
     chosen = keys or known
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # which stops the system that runs
     for root in ROOTS:  # as pip does when it installs a package; Python may be told not to (PYTHONDONTWRITEBYTECODE)
         compileall.compile_dir(ROOT / root, quiet=1)
-    results = {name: measure() for name, measure in AT_REST.items() if name in chosen}
+    results: dict[str, float] = {}
     if any(name in chosen for name in RUNNING):
         with system() as (data_dir, _):
             if {"idle_cpu_percent", "pss_mb"} & set(chosen):
@@ -159,7 +148,7 @@ def main(keys: list[str]) -> None:
             results |= {name: measure(data_dir) for name, measure in RUNNING.items() if name in chosen}
     results |= {name: measure() for name, measure in OWN_SYSTEM.items() if name in chosen}
     for name, value in results.items():
-        print(f"{name:20} {value:>10,.2f}" if isinstance(value, float) else f"{name:20} {value:>10,}", flush=True)
+        print(f"{name:20} {value:>10,.2f}", flush=True)
     print(json.dumps({name: round(value, 2) for name, value in results.items()}))
 
 

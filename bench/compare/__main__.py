@@ -7,11 +7,9 @@ import contextlib
 import ctypes
 import fcntl
 import hashlib
-import importlib.metadata
 import itertools
 import json
 import os
-import re
 import shutil
 import statistics
 import subprocess
@@ -43,7 +41,7 @@ def git(folder: Path, *arguments: str) -> str:
 def checkout(revision: str) -> Path:
     """Return a clone of `revision` with its own virtual environment; build it if there is none yet.
 
-    It has the same Python and the same versions of our direct dependencies as this checkout.
+    It has the same Python as this checkout, and the versions of its own lock file.
     """
     commit = git(ROOT, "rev-parse", "--verify", f"{revision}^{{commit}}")
     home = (
@@ -52,20 +50,15 @@ def checkout(revision: str) -> Path:
         / f"{commit[:12]}-{hashlib.sha256(sys.version.encode()).hexdigest()[:8]}"
     )
     home.parent.mkdir(parents=True, exist_ok=True)
-    with Path(f"{home}.lock").open("w") as lock, tempfile.NamedTemporaryFile("w", suffix=".txt") as versions:
+    with Path(f"{home}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (home / ".venv" / ".installed").exists():
             print(f"building {commit[:12]} in {home}", flush=True)
             shutil.rmtree(home, ignore_errors=True)
             git(ROOT, "clone", "--quiet", "--no-checkout", str(ROOT), str(home))
             git(home, "checkout", "--quiet", "--detach", commit)
-            for requirement in importlib.metadata.requires("sixfold") or ():
-                if "extra ==" not in requirement:
-                    name = re.split(r"[^\w.-]", requirement)[0]
-                    print(f"{name}=={importlib.metadata.version(name)}", file=versions, flush=True)
             python = getattr(sys, "_base_executable", sys.executable)
-            environment = {**os.environ, "PIP_CONSTRAINT": versions.name}
-            subprocess.run(["make", "-C", home, "setup", f"PYTHON={python}"], check=True, env=environment)
+            subprocess.run(["make", "-C", home, "setup", f"PYTHON={python}"], check=True)
     return home
 
 
@@ -121,8 +114,6 @@ def run(folder: Path, bench: str, only: str) -> ratios.Run:
     }
     with tempfile.NamedTemporaryFile("r") as log:
         environment = {"SIXFOLD_BENCH_ROUNDS": "1", **environment, "SIXFOLD_BENCH_ONLY": only, work.LOG: log.name}
-        if not any(work.LOG in path.read_text() for path in (folder / "bench").rglob("*.py")):
-            environment["PYTHONPATH"] = str(Path(__file__).parent / "before")
         last = ""
         with metered() as readings:
             command = ["make", "--no-print-directory", "-C", str(folder), bench]

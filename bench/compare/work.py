@@ -1,7 +1,6 @@
 """Decorators for functions that measure. `noted` logs how many operations a function did, and when.
 
-`make compare` divides the processor time of that period by the number of operations. This module imports only the standard
-library, because benchmarks of older revisions load it too (`before/sitecustomize.py`).
+`make compare` divides the processor time of that period by the number of operations.
 """
 
 from __future__ import annotations

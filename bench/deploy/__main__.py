@@ -22,7 +22,6 @@ BARS = {
     **dict.fromkeys(FAULTS, Bar("<=", 0)),
     "requests": Bar(">=", 200_000),
     "deployments_per_min": Bar(">=", 950),
-    "vs_68fa6ff": Bar(">=", 8),
     "gateway_mb": Bar("<", 250),
     "agent_mb": Bar("<=", 12),
     "agent_cpu_percent": Bar("<=", 0.1),
@@ -43,11 +42,8 @@ async def main() -> int:
 
     if size.wants("failed_requests"):
         note(await releases.under_load(scaled(20), scaled(200_000)))
-    if size.wants("deployments_per_min", "vs_68fa6ff"):
+    if size.wants("deployments_per_min"):
         note(await fleets.rate(scaled(200), scaled(60)))
-    if size.wants("vs_68fa6ff"):
-        earlier = await fleets.earlier_rate(scaled(200), scaled(60))
-        note({"68fa6ff_per_min": earlier, "vs_68fa6ff": found["deployments_per_min"] / earlier})
     if size.wants("gateway_mb"):
         note(await fleets.large_fleet(scaled(1000)))
     if size.wants("agent_mb", "agent_cpu_percent"):

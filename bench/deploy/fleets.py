@@ -18,7 +18,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-from bench.compare.__main__ import checkout
 from bench.deploy.system import Connection, System, memory_mb, running
 from bench.runtime.sides import SideError
 from sixfold.files import content_store, credentials
@@ -27,9 +26,6 @@ from sixfold_functions.deploy.revision import bundle
 
 CALLERS = 32
 """Clients of the API, each with one deployment at a time."""
-COMMANDS = 4
-"""`sixfold deploy create` processes of the earlier build at a time; enough to use all processors."""
-BEFORE = "68fa6ff"
 _WITH_WORK = ("DownloadBundle", "Install")
 
 
@@ -42,15 +38,13 @@ class Agent:
         credential = registration.credential_of(system.data_dir, name, fleet)
         key = credentials.signing_key(credential, kind=registration.KIND, name=name)
         self._connection = Connection(system.port, key)
-        self._headers: dict[str, str] = {}
-        self._query = ""
 
     async def run(self) -> None:
         """Polls for commands and answers them until it is cancelled."""
         after = -1
         with contextlib.closing(self._connection):
             while True:
-                query = f"after={after}{self._query}&wait={25 if self.connected.is_set() else 0}"
+                query = f"after={after}&wait={25 if self.connected.is_set() else 0}"
                 found = json.loads(await self._ask("GET", f"/deploy/agents/{self.name}/commands?{query}"))
                 self.connected.set()
                 for envelope in found["commands"]:
@@ -70,35 +64,18 @@ class Agent:
 
     async def _report(self, command: dict[str, Any], name: str, status: str) -> None:
         report = {"lifecycle_event": name, "status": status, "budget_ms": 600_000}
-        body = self._body(command, {**report, "deployment_id": command["deployment_id"]})
+        body = [report | {key: command[key] for key in ("deployment_id", "group_id", "command_id")}]
         await self._ask("POST", f"/deploy/agents/{self.name}/reports", json.dumps(body).encode())
-
-    def _body(self, command: dict[str, Any], report: dict[str, Any]) -> object:
-        return [{**report, "group_id": command["group_id"], "command_id": command["command_id"]}]
 
     async def _ask(self, method: str, target: str, body: bytes = b"") -> bytes:
         """Returns the answer; empty if a download must wait. Repeats a request that found its connection closed."""
         try:
-            status, answer = await self._connection.ask(method, target, body, self._headers)
+            status, answer = await self._connection.ask(method, target, body)
         except (OSError, EOFError):
-            status, answer = await self._connection.ask(method, target, body, self._headers)
+            status, answer = await self._connection.ask(method, target, body)
         if status >= 300 and not (status == 503 and "/artifacts/" in target):
             raise SideError(f"{self.name}: {method} {target}: {status} {answer[:300]!r}")
         return b"" if status == 503 else answer
-
-
-class EarlierAgent(Agent):
-    """The same for the build `BEFORE`, whose agents name their group and send their token."""
-
-    def __init__(self, system: System, name: str, fleet: str) -> None:
-        super().__init__(system, name, fleet)
-        token = credentials.token(registration.credential_of(system.data_dir, name))
-        self._connection, self._headers = Connection(system.port), {"authorization": f"Bearer {token}"}
-        self._query = f"&group={fleet}"
-
-    def _body(self, command: dict[str, Any], report: dict[str, Any]) -> object:
-        report_id = f"{command['command_id']}/{report['lifecycle_event']}/{report['status']}"
-        return {**report, "group": self.fleet, "report_id": report_id}
 
 
 @contextlib.asynccontextmanager
@@ -181,18 +158,6 @@ async def rate(count: int, seconds: float) -> dict[str, float]:
         for api in apis:
             api.connection.close()
         return {"deployments_per_min": found}
-
-
-async def earlier_rate(count: int, seconds: float) -> float:
-    """Measures the same for the build `BEFORE`. It has no API, so its command line asks."""
-    python = str(await asyncio.to_thread(checkout, BEFORE) / ".venv" / "bin" / "python")
-    groups = [f"g-{number}" for number in range(count)]
-    async with running(python) as system, connected([EarlierAgent(system, f"sim-{each}", each) for each in groups]):
-        create = ("deploy", "create", "--wait", "--application", "web", "--directory")
-        folder = str(revision_in(system.data_dir / "revision", 10_000))
-        return await _per_minute(
-            groups, COMMANDS, seconds, lambda _, group: system.run(*create, folder, "--group", group)
-        )
 
 
 async def large_fleet(count: int) -> dict[str, float]:

@@ -69,13 +69,12 @@ class Connection:
 class System:
     """A running system."""
 
-    python: str
     data_dir: Path
     port: int
 
     async def run(self, *words: str) -> Any:
         """Returns what `sixfold WORDS --json` prints. Raises SideError."""
-        command = (self.python, "-m", "sixfold", "--data-dir", str(self.data_dir), *words, "--json")
+        command = (sys.executable, "-m", "sixfold", "--data-dir", str(self.data_dir), *words, "--json")
         child = await asyncio.create_subprocess_exec(
             *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE, cwd=self.data_dir
         )
@@ -127,9 +126,9 @@ class Api:
 
 
 @contextlib.asynccontextmanager
-async def running(python: str = sys.executable) -> AsyncIterator[System]:
+async def running() -> AsyncIterator[System]:
     """Runs `sixfold up` with default settings. Its data is beside the project, so that fsync is real."""
-    system = System(python, Path(tempfile.mkdtemp(prefix=".bench-", dir=ROOT)), free_ports(1)[0])
+    system = System(Path(tempfile.mkdtemp(prefix=".bench-", dir=ROOT)), free_ports(1)[0])
     try:
         await system.run("up", "--detach", "--port", str(system.port))
         yield system

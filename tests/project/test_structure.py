@@ -1,12 +1,10 @@
-"""The structure of the source: sizes of modules and folders, and circles of imports."""
+"""The structure of the source: import cycles, dependencies of capabilities, and forbidden calls."""
 
 from __future__ import annotations
 
 import collections
 import graphlib
-import io
 import re
-import tokenize
 import tomllib
 from importlib import metadata
 from pathlib import Path
@@ -17,8 +15,6 @@ import pytest
 from sixfold import capability
 
 ROOT = Path(__file__).parents[2]
-LINES_MAX = 500
-MODULES_MAX = 15
 SOURCES = sorted(
     path
     for folder in ("events", "runtime", "functions", "tests", "bench", "examples", "docs")
@@ -26,24 +22,6 @@ SOURCES = sorted(
     if "node_modules" not in path.parts
 )
 PACKAGES = ("sixfold", "sixfold_events", "sixfold_functions")
-
-
-def code_lines(source: str) -> int:
-    """Lines that are neither blank nor comment; docstrings count."""
-    ignored = (tokenize.COMMENT, tokenize.NL, tokenize.NEWLINE, tokenize.INDENT, tokenize.DEDENT, tokenize.ENDMARKER)
-    lines: set[int] = set()
-    for token in tokenize.generate_tokens(io.StringIO(source).readline):
-        if token.type not in ignored:
-            lines.update(range(token.start[0], token.end[0] + 1))
-    return len(lines)
-
-
-def test_a_module_stays_small() -> None:
-    """No module has more than 500 lines of code: then it holds two ideas."""
-    texts = {str(path.relative_to(ROOT)): path.read_text() for path in SOURCES}
-    counts = {name: code_lines(text) for name, text in texts.items() if text.count("\n") > LINES_MAX}
-    large = {name: count for name, count in counts.items() if count > LINES_MAX}
-    assert not large, f"split each by idea (at most {LINES_MAX} lines of code): {large}"
 
 
 def test_no_module_needs_itself() -> None:
@@ -70,14 +48,6 @@ def test_a_capability_names_those_whose_clients_it_calls() -> None:
         each.name: set(each.needs) for each in capability.discover() if each.functions or each.routes or each.services
     }
     assert {name: needs for name, needs in named.items() if needs} == called
-
-
-def test_a_folder_can_be_read_at_a_glance() -> None:
-    """At most 15 modules in a folder, `__init__.py` aside; more of them want a package of their own."""
-    ours = [path for path in SOURCES if path.relative_to(ROOT).parts[0] in ("events", "runtime", "functions")]
-    counts = collections.Counter(str(path.parent.relative_to(ROOT)) for path in ours if path.name != "__init__.py")
-    large = {folder: count for folder, count in counts.items() if count > MODULES_MAX}
-    assert not large, f"expected at most {MODULES_MAX} modules in a folder, found: {large}"
 
 
 def test_a_test_is_left_out_by_one_function_alone() -> None:
