@@ -16,37 +16,44 @@ ONLY ?=
 COMPARE ?=
 SEED ?= 1
 REPORTS ?= .pytest_cache
+# Each file records that the packages of one lock file are installed.
+DEMO_STAMP := $(VENV)/.installed-demo
+TEST_STAMP := $(VENV)/.installed-test
 STAMP := $(VENV)/.installed
 # For every Python and platform at once.
-LOCK := $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --generate-hashes --no-annotate --custom-compile-command 'make lock' pyproject.toml
+LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-annotate --custom-compile-command 'make lock' pyproject.toml --extra services
+TEST_EXTRAS := --extra hsm --extra otel --extra protobuf --extra reload
+UPGRADE ?= --upgrade
+# The demo and the tests start many Python processes. Without cached bytecode, each would compile all that it imports.
+unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup lock release demo test test-all lint types imports bench bench-runtime bench-runtime-soak bench-soak bench-volume bench-kms bench-deploy bench-git bench-mysql bench-dashboard screenshots size compare mutants simulate fuzz faults docs site clean
+.PHONY: help setup lock release demo test test-all lint types imports bench bench-runtime bench-runtime-soak bench-soak bench-volume bench-kms bench-deploy bench-git bench-mysql bench-dashboard screenshots size compare simulate fuzz faults docs site clean
 
 help: ## Show this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 20
 
-$(STAMP): pyproject.toml requirements-dev.lock
-	@$(PYTHON) -c 'import sys; sys.exit(0 if sys.version_info >= (3, 11) else f"Sixfold needs Python 3.11 or newer; {sys.executable} is {sys.version.split()[0]}. Name one with: make PYTHON=python3.12 …")'
-	$(PYTHON) -m venv $(VENV)
-	@echo "Installing about 140 packages. This takes some minutes."
-	$(BIN)/pip install --quiet --disable-pip-version-check --require-hashes --requirement requirements-dev.lock
-	$(BIN)/pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation --editable .
-	@touch $(STAMP)
+$(DEMO_STAMP): requirements.lock
+$(TEST_STAMP): requirements-test.lock
+$(STAMP): requirements-dev.lock
+$(DEMO_STAMP) $(TEST_STAMP) $(STAMP): pyproject.toml
+	@$(PYTHON) packaging/install.py $(VENV) $(filter %.lock,$^)
+	@touch $@
 
-setup: $(STAMP) ## Install Sixfold and its tools into .venv
+setup: $(STAMP) ## Install Sixfold and all development tools into .venv
 
-# The image has what the package needs and what builds it, in the versions that the tests ran with.
-lock: $(STAMP) ## Renew the locked versions of what `make setup` and the image install
-	$(LOCK) --extra dev --output-file requirements-dev.lock
-	echo hatchling | $(LOCK) - --constraint requirements-dev.lock --output-file requirements.lock
+# The smaller locks have the versions of the largest, so the image has the packages that the tests ran with.
+lock: $(TEST_STAMP) ## Upgrade the locked versions (UPGRADE= changes only what pyproject.toml requires)
+	$(LOCK) $(TEST_EXTRAS) $(UPGRADE) --group dev --output-file requirements-dev.lock
+	$(LOCK) $(TEST_EXTRAS) --upgrade --group test --constraint requirements-dev.lock --output-file requirements-test.lock
+	$(LOCK) --upgrade --group build --constraint requirements-dev.lock --output-file requirements.lock
 
-release: $(STAMP) ## Build the wheel, the sdist and the SBOM of the last commit into dist/; always the same bytes
+release: $(DEMO_STAMP) ## Build the wheel, the sdist and the SBOM of the last commit into dist/; always the same bytes
 	@$(BIN)/python packaging/release.py dist
 
-demo: $(STAMP) ## Run the whole system once, from push to deployment (BUS=embedded, kafka or compose)
+demo: $(DEMO_STAMP) ## Show a function, a deployment, a database failover and KMS at work (BUS=embedded, kafka or compose)
 	@PYTHON=$(BIN)/python examples/demo.sh $(BUS)
 
-test: $(STAMP) lint types imports ## Check style, types and layers, then run the tests of up to ten seconds each
+test: $(TEST_STAMP) lint types imports ## Check style, types and layers, then run the quick tests
 	$(PYTEST) -m "not containers and not slow" --junitxml=$(REPORTS)/tests.xml
 
 # Each of the longer tests runs whole systems or brokers. More than two at a time starve each other.
@@ -54,15 +61,15 @@ test-all: test ## The same, then the longer tests and those in containers
 	$(PYTEST) --numprocesses 2 -m "slow and not containers" --junitxml=$(REPORTS)/slow.xml
 	$(BIN)/python -m pytest -m containers --junitxml=$(REPORTS)/containers.xml
 
-lint: $(STAMP) ## Check style and format
+lint: $(TEST_STAMP) ## Check style and format
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 
-types: $(STAMP) ## Check types
+types: $(TEST_STAMP) ## Check types
 	$(BIN)/mypy
-	$(BIN)/mypy tests examples bench docs packaging/release.py
+	$(BIN)/mypy tests examples bench docs packaging
 
-imports: $(STAMP) ## Check that the layers hold
+imports: $(TEST_STAMP) ## Check that the layers hold
 	$(BIN)/lint-imports
 
 bench: $(STAMP) ## Measure; the last line is one JSON object
@@ -104,10 +111,7 @@ size: $(STAMP) ## Measure memory and processor time of an idle system, its start
 compare: $(STAMP) ## Measure this checkout beside another revision (REV=main BENCH=bench-kms TURNS=5 ONLY=KEY,… COMPARE=cpu|rate)
 	$(BIN)/python -m bench.compare $(REV) $(BENCH) --turns $(TURNS) --only=$(ONLY) --mode=$(COMPARE)
 
-mutants: $(STAMP) ## Count the faults that the quick tests catch, here and in another revision (REV=68fa6ff SEED=1; needs bubblewrap)
-	$(BIN)/python -m bench.mutants $(or $(REV),68fa6ff) --seed $(SEED)
-
-simulate: $(STAMP) ## Run the volume simulation with seeded faults (SEEDS=500)
+simulate: $(TEST_STAMP) ## Run the volume simulation with seeded faults (SEEDS=500)
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --first $(FIRST) $(if $(MUTATION),--mutation $(MUTATION))
 
 fuzz: $(STAMP) ## Fuzz the parsers of untrusted input (MINUTES=10 of all together, TARGETS="policy jwt")
@@ -117,7 +121,7 @@ fuzz: $(STAMP) ## Fuzz the parsers of untrusted input (MINUTES=10 of all togethe
 faults: $(STAMP) ## Inject faults into a running volume and check what its clients saw (MINUTES=10 SEED=1 BUS=kafka)
 	$(BIN)/python -m tests.faults --bus $(BUS) --minutes $(MINUTES) --seed $(SEED)
 
-docs: $(STAMP) ## Write docs/reference from the code
+docs: $(TEST_STAMP) ## Write docs/reference from the code
 	$(BIN)/python -m docs.reference
 
 site: $(STAMP) ## Build the documentation site into build/site; a broken link fails it

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 import sixfold_events
-from sixfold import errors, topics
+from sixfold import errors, extras, topics
 from sixfold.bus.base import TopicSpec
 from sixfold.files.system_file import DeclaredFunction
 from sixfold.function import AnyFunction, Function
@@ -117,6 +117,8 @@ class Capability:
     summary: str
     needs: tuple[str, ...] = ()
     """Names of the capabilities that must also run, because this one calls their clients."""
+    extra: str | None = None
+    """The extra of Sixfold that installs its dependencies. Without that extra, `installed` leaves it out."""
     functions: tuple[str, ...] = ()
     """Modules that contain its `Function` objects."""
     events: tuple[str, ...] = ()
@@ -154,7 +156,7 @@ class Capability:
 
 @functools.cache
 def discover() -> tuple[Capability, ...]:
-    """All installed capabilities, sorted by name.
+    """All declared capabilities, sorted by name, including those whose extra is not installed.
 
     Raises CapabilityError if one cannot be loaded or two share a name.
     """
@@ -225,6 +227,7 @@ SYSTEM = Capability(
 LAMBDA = Capability(
     name="lambda",
     summary="AWS Lambda's API for functions",
+    extra="gateway",
     events=("sixfold_events.types.aws_lambda",),
     topics="sixfold.aws_lambda.api:topics",
     routes="sixfold.aws_lambda.routes:routes",
@@ -401,7 +404,7 @@ def installed(functions: Iterable[AnyFunction] = (), *, only: Iterable[str] = ()
     and the built-in ones. If `functions` use encrypted fields, it also has the capability that provides encryption
     keys.
 
-    Raises UnknownNameError if a named capability is not installed.
+    Raises UnknownNameError if a name is unknown, and MissingExtraError if a named capability's extra is not installed.
     """
     functions, names = tuple(functions), frozenset(only)
     if names and any(encrypted_of(cls) for each in functions for cls in (*each.on, *each.emits, *each.replies)):
@@ -418,12 +421,14 @@ def _installed(names: frozenset[str]) -> Catalog:
     """
     found = {each.name: each for each in discover()}
     chosen: set[str] = set()
-    waiting = list(names or found)
+    waiting = list(names) or [name for name in found if extras.is_installed(found[name].extra)]
     while waiting:
         name = waiting.pop()
         if name not in found:
             raise unknown("capability", name, found, f"there are {', '.join(sorted(found))}")
         if name not in chosen:
+            extras.require(found[name].extra, f"the capability {name}")
             chosen.add(name)
             waiting += found[name].needs
-    return Catalog((*BUILT_IN, *(each for each in found.values() if each.name in chosen)))
+    built_in = [capability for capability in BUILT_IN if extras.is_installed(capability.extra)]
+    return Catalog((*built_in, *(each for each in found.values() if each.name in chosen)))

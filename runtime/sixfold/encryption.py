@@ -18,15 +18,15 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import msgspec
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from sixfold import capability, errors, filters
+from sixfold import capability, errors, extras, filters
 from sixfold_events import EncryptedValue, Event, Field
 from sixfold_events.event import encrypted_of
 from sixfold_events.json_format import EventDataError
 
 if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
     from sixfold.function import AnyFunction
     from sixfold.process import Process
 
@@ -77,6 +77,14 @@ class FieldKeys(Protocol):
         """Returns the data key that is encrypted in `blob`."""
 
 
+def _cipher(key: bytes) -> AESGCM:
+    """Returns AES-GCM with `key`. Raises MissingExtraError, because the core has no cryptography."""
+    extras.require("services", "an encrypted field")
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+    return AESGCM(key)
+
+
 class FieldEncryptor:
     """Encrypts and decrypts the encrypted fields of events. Events without such fields are not changed."""
 
@@ -124,7 +132,7 @@ class FieldEncryptor:
         key, blob = await self._keys.encrypting(field.key, field.context(cls), len(text))
         head = bytes([VERSION]) + len(blob).to_bytes(2, "big") + blob
         nonce = os.urandom(_NONCE_BYTES)
-        return EncryptedValue(head + nonce + AESGCM(key).encrypt(nonce, text, _bound(cls, name, head)))
+        return EncryptedValue(head + nonce + _cipher(key).encrypt(nonce, text, _bound(cls, name, head)))
 
     async def _open(self, cls: type[Event], name: str, field: Field, data: bytes) -> Any:
         info = _info_of(cls, name)
@@ -137,8 +145,11 @@ class FieldEncryptor:
             raise _tampered(cls, name, f"{len(data)} bytes that are not an encrypted field of version {VERSION}")
         key = await self._keys.decrypting(data[3:start], field.context(cls))
         nonce, text = data[start : start + _NONCE_BYTES], data[start + _NONCE_BYTES :]
+        cipher = _cipher(key)
+        from cryptography.exceptions import InvalidTag
+
         try:
-            plain = AESGCM(key).decrypt(nonce, text, _bound(cls, name, data[:start]))
+            plain = cipher.decrypt(nonce, text, _bound(cls, name, data[:start]))
             return msgspec.json.decode(plain, type=info.type)
         except InvalidTag as error:
             raise _tampered(cls, name, "ciphertext of another field, or changed ciphertext") from error
@@ -221,6 +232,7 @@ async def open_keys(process: Process) -> FieldKeys:
     """Opens the source of keys for encrypted event fields. Raises UsageError if no capability provides one."""
     for each in capability.discover():
         if each.field_keys is not None:
+            extras.require(each.extra, "an encrypted field")
             keys: FieldKeys = await process.resources.get(capability.resolve(each.field_keys))
             return keys
     raise errors.UsageError("no installed capability provides keys for encrypted fields; install sixfold's own")

@@ -8,6 +8,7 @@ capability = Capability(
     name="backup",
     summary="Continuous backup of the whole system",
     needs=("volume",),
+    extra="services",
     routes="sixfold_functions.backup.metrics:routes",
     commands="sixfold_functions.backup.cli:app",
     checks={"backup": "sixfold_functions.backup.checks:problems"},

@@ -11,6 +11,7 @@ capability = Capability(
     name="deploy",
     summary="Deployments to instances by their agents",
     needs=("git", "iam"),
+    extra="services",
     functions=("sixfold_functions.deploy.handlers", "sixfold_functions.deploy.traffic.handlers"),
     events=("sixfold_events.types.deploy",),
     topics="sixfold_functions.deploy.topics:TOPICS",

@@ -8,6 +8,7 @@ capability = Capability(
     name="git",
     summary="Git repositories over HTTP and SSH, with code review",
     needs=("iam",),
+    extra="services",
     functions=("sixfold_functions.git.triggers", "sixfold_functions.git.review.handlers"),
     events=("sixfold_events.types.git",),
     topics="sixfold_functions.git.topics:TOPICS",

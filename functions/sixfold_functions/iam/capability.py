@@ -7,6 +7,7 @@ from sixfold.capability import Capability, Format
 capability = Capability(
     name="iam",
     summary="Users, roles, policies and short-lived credentials",
+    extra="services",
     events=("sixfold_events.types.iam",),
     topics="sixfold_functions.iam.topics:topics",
     routes="sixfold_functions.iam.routes:routes",

@@ -8,6 +8,7 @@ capability = Capability(
     name="kms",
     summary="Keys, encryption and signatures, as in AWS KMS",
     needs=("iam",),
+    extra="services",
     functions=("sixfold_functions.kms.handlers",),
     events=("sixfold_events.types.kms",),
     topics="sixfold_functions.kms.topics:topics",
@@ -33,6 +34,7 @@ capability = Capability(
 audit = Capability(
     name="audit",
     summary="Audit trail of all KMS, IAM and STS calls, with signed checkpoints",
+    extra="services",
     panels=("sixfold_functions.kms.audit.panels:panel",),
     commands="sixfold_functions.kms.audit.cli:app",
 )

@@ -11,6 +11,7 @@ capability = Capability(
     name="mysql",
     summary="MySQL databases whose commits four of six copies have",
     needs=("iam", "kms", "volume"),
+    extra="services",
     events=("sixfold_events.types.mysql",),
     topics="sixfold_functions.mysql.topics:SPECS",
     panels=("sixfold_functions.mysql.panels:panel",),

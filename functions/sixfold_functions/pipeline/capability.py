@@ -8,6 +8,7 @@ capability = Capability(
     name="pipeline",
     summary="Pipelines that build and deploy pushed commits",
     needs=("git", "iam"),
+    extra="services",
     functions=(
         "sixfold_functions.pipeline.handlers",
         "sixfold_functions.pipeline.connections.handlers",

@@ -7,6 +7,7 @@ from sixfold.capability import Capability
 capability = Capability(
     name="schema_registry",
     summary="Schema registry, compatible with Confluent's clients",
+    extra="services",
     events=("sixfold_events.types.schema_registry",),
     topics="sixfold_functions.schema_registry.topics:topics",
     routes="sixfold_functions.schema_registry.routes:routes",

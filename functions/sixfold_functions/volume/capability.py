@@ -9,6 +9,7 @@ capability = Capability(
     name="volume",
     summary="A volume of six copies with a write quorum of four",
     needs=("iam", "kms"),
+    extra="services",
     functions=("sixfold_functions.volume.handlers",),
     events=("sixfold_events.types.volume",),
     topics="sixfold_functions.volume.topics:DEFAULT_SPECS",

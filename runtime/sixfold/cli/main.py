@@ -19,7 +19,7 @@ import typer
 import typer.core
 import typer.main
 
-from sixfold import errors
+from sixfold import errors, extras
 
 # A command group that imports each command only when it is called, so that `sixfold --help` is fast.
 
@@ -31,6 +31,8 @@ class Verb(NamedTuple):
     """`module:attribute` of a function, or of a typer.Typer for a command group."""
     summary: str
     panel: str = "Commands"
+    extra: str | None = None
+    """The extra of Sixfold that the command needs."""
 
 
 class LazyGroup(typer.core.TyperGroup):
@@ -54,7 +56,8 @@ class LazyGroup(typer.core.TyperGroup):
         if verb is None:
             return None
         if self._summarising:
-            return typer.core.TyperCommand(name=cmd_name, help=verb.summary, rich_help_panel=verb.panel)
+            note = "" if extras.is_installed(verb.extra) else f" (needs the extra `{verb.extra}`)"
+            return typer.core.TyperCommand(name=cmd_name, help=verb.summary + note, rich_help_panel=verb.panel)
         return load(cmd_name, verb)
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
@@ -95,6 +98,7 @@ def load(name: str, verb: Verb, words: Sequence[str] = (), *, has_apps: bool = F
     `words` holds the arguments that follow the command's name. If the first argument names a subcommand, only that
     subcommand is built. `has_apps` says whether the global option `--app` is set.
     """
+    extras.require(verb.extra, f"`sixfold {name}`")
     has_apps = has_apps or any(word.partition("=")[0] == "--app" for word in words)
     if name != "run" and not (name == "up" and has_apps):  # users' code may use all of structlog
         _import_structlog()
@@ -136,7 +140,7 @@ _EVENTS = "Events and functions"
 _CAPABILITIES = "Capabilities"
 
 VERBS = {
-    "up": Verb("sixfold.cli.system:up", "Start the whole system.", _SYSTEM),
+    "up": Verb("sixfold.cli.system:up", "Start the whole system.", _SYSTEM, extra="gateway"),
     "status": Verb("sixfold.cli.system:status", "Show the processes of the running system.", _SYSTEM),
     "logs": Verb("sixfold.cli.logs:logs", "Show what processes and functions logged.", _SYSTEM),
     "top": Verb("sixfold.cli.functions:top", "Watch functions: rate, lag, age, durations, failures.", _SYSTEM),
@@ -173,9 +177,9 @@ class Root(LazyGroup):
         found = dict(VERBS)
         for each in capability.discover():
             if each.commands and each.name not in found:
-                found[each.name] = Verb(each.commands, each.summary, _CAPABILITIES)
+                found[each.name] = Verb(each.commands, each.summary, _CAPABILITIES, each.extra)
             for name, (reference, summary) in each.verbs.items():
-                found.setdefault(name, Verb(reference, summary, _CAPABILITIES))
+                found.setdefault(name, Verb(reference, summary, _CAPABILITIES, each.extra))
         return found
 
     def verb(self, name: str) -> Verb | None:

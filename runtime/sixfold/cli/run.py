@@ -20,7 +20,7 @@ from typing import Annotated
 
 import typer
 
-from sixfold import capability
+from sixfold import capability, extras
 from sixfold.capability import Service
 from sixfold.cli import base, output
 from sixfold.errors import UsageError
@@ -114,8 +114,7 @@ async def run_reloading(command: Sequence[str], roots: Sequence[Path]) -> int:
 
     Returns its last exit code. Raises UsageError if watchfiles is not installed.
     """
-    if importlib.util.find_spec("watchfiles") is None:
-        raise UsageError("--reload needs the library watchfiles: pip install 'sixfold[reload]'")
+    extras.require("reload", "--reload")
     stopping = asyncio.Event()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -271,6 +270,8 @@ def run(
     Example:  sixfold run volume.storage --copy a1
     """
     wanted, options = split_options(names or [])
+    if every or plan.GATEWAY.name in wanted:
+        extras.require("gateway", "--all" if every else "the gateway")
     if detach and (reload or handler):
         raise _usage("--detach cannot be combined with --reload or --lambda")
     if handler and (workers or member_prefix):
@@ -443,6 +444,9 @@ def _functions(
 def _named(name: str, known: capability.Catalog) -> AnyFunction:
     if name in known.functions:
         return known.functions[name]
+    for provider in capability.discover():
+        if name.partition(".")[0] == provider.name:
+            extras.require(provider.extra, name)
     raise capability.unknown(
         "function or service",
         name,
@@ -478,7 +482,6 @@ async def _work(
     functions: tuple[AnyFunction, ...], theirs: capability.Catalog, process: HostProcess, *, every: bool
 ) -> None:
     from sixfold.aws_lambda import LambdaFunction, invoke
-    from sixfold.aws_lambda.event_source_mappings import EventSourceMappingRunner
     from sixfold.aws_lambda.execution_environment import open_environments
     from sixfold.worker import runner
 
@@ -506,6 +509,8 @@ async def _work(
                 )
             )
             if every:
+                from sixfold.aws_lambda.event_source_mappings import EventSourceMappingRunner
+
                 group.create_task(EventSourceMappingRunner(process, invocable).run(process.stopping))
     except ExceptionGroup as several:
         raise several.exceptions[0] from several

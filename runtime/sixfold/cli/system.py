@@ -20,7 +20,7 @@ from rich.markup import escape
 from rich.spinner import Spinner
 from rich.table import Table
 
-from sixfold import capability
+from sixfold import capability, extras
 from sixfold import clock as clocks
 from sixfold.cli import base, output
 from sixfold.files import credentials, zones
@@ -276,11 +276,14 @@ def up(
         output.show(specs, as_json=as_json, render=lambda: _planned(specs))
         return
     if not detach:
-        _warn_unprotected(settings)
+        _print_warnings(settings)
     base.run(_up(settings, known, server, as_json=as_json or detach))
 
 
-def _warn_unprotected(settings: plan.Settings) -> None:
+def _print_warnings(settings: plan.Settings) -> None:
+    if not extras.is_installed("services"):
+        hint = f"Only the gateway and your functions start. To add the services: {extras.install_command('services')}"
+        output.errors.print(hint, markup=False, soft_wrap=True, highlight=False)
     for each in capability.installed(only=settings.only).capabilities:
         if each.unprotected and (told := capability.resolve(each.unprotected)()):
             output.errors.print(f"[yellow]Not protected[/yellow]: {escape(told)}", soft_wrap=True, highlight=False)
@@ -376,7 +379,7 @@ def _detach(settings: plan.Settings, *, as_json: bool) -> None:
         return
     os.close(writing)
     os.close(errors)
-    _warn_unprotected(settings)
+    _print_warnings(settings)
     with os.fdopen(reading, "rb") as pipe, output.errors.status("starting the system"):
         line = pipe.readline()
     if not line:

@@ -24,7 +24,7 @@ from pathlib import Path
 import msgspec
 import setproctitle
 
-from sixfold import capability
+from sixfold import capability, extras
 from sixfold.supervisor import spawn
 from sixfold.supervisor.spawn import Answer, Request
 from sixfold.telemetry import logs
@@ -177,9 +177,10 @@ def prepare_shared_memory(known: capability.Catalog) -> None:
 
     The data is the event schemas in the catalog `known`, OpenSSL's tables, and the loggers.
     """
-    from cryptography.hazmat.primitives import serialization
+    if extras.is_installed("services"):
+        from cryptography.hazmat.primitives import serialization
 
-    serialization.load_pem_public_key(_ANY_KEY)
+        serialization.load_pem_public_key(_ANY_KEY)
     logs.to_terminal(level=logging.WARNING, everything=False)
     assert known.events_only.registry
     assert known.registry

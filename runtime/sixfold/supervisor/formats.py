@@ -62,7 +62,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
 
 def installed() -> tuple[Format, ...]:
     """Returns the formats of stored data that the runtime and all installed capabilities declare."""
-    return (*RUNTIME, *(each for provider in capability.discover() for each in provider.formats))
+    return (*RUNTIME, *(each for provider in capability.installed().capabilities for each in provider.formats))
 
 
 def read(data_dir: Path) -> Stamp | None:

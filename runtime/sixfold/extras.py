@@ -1,0 +1,45 @@
+"""Optional parts of the installation (the extras of `pyproject.toml`), and the error that names a missing one."""
+
+from __future__ import annotations
+
+import functools
+import importlib.util
+
+from sixfold.errors import UsageError
+
+_GATEWAY = ("botocore", "httptools", "regex", "starlette", "uvicorn")
+MODULES = {
+    "gateway": _GATEWAY,
+    "services": (*_GATEWAY, "asyncssh", "cryptography", "dulwich", "h11", "joserfc", "obstore"),
+    "reload": ("watchfiles",),
+}
+"""The top-level modules that each extra installs."""
+
+
+class MissingExtraError(UsageError):
+    """A feature needs an extra that is not installed. The message has the command that installs it."""
+
+
+@functools.cache
+def missing_modules(extra: str) -> tuple[str, ...]:
+    """Returns the modules of `extra` that are not installed. Imports none of them."""
+    return tuple(module for module in MODULES[extra] if importlib.util.find_spec(module) is None)
+
+
+def is_installed(extra: str | None) -> bool:
+    """Whether all modules of `extra` are installed. None stands for the core, which always is."""
+    return extra is None or not missing_modules(extra)
+
+
+def install_command(extra: str) -> str:
+    """Returns the shell command that adds `extra` to this installation."""
+    return f"pip install 'sixfold[{extra}]'"
+
+
+def require(extra: str | None, feature: str) -> None:
+    """Raises MissingExtraError unless `extra` is installed. `feature` is the subject of the message."""
+    if extra is not None and (modules := missing_modules(extra)):
+        raise MissingExtraError(
+            f"{feature} needs the extra `{extra}`, which is not installed (missing: {', '.join(modules)}); "
+            f"install it: {install_command(extra)}"
+        )
