@@ -27,7 +27,7 @@ UPGRADE ?= --upgrade
 # The demo and the tests start many Python processes. Without cached bytecode, each would compile all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup lock release demo test test-all lint types imports bench bench-runtime bench-runtime-soak bench-soak bench-volume bench-kms bench-deploy bench-git bench-mysql bench-dashboard screenshots size compare simulate fuzz faults docs site clean
+.PHONY: help setup lock release demo test test-all test-slow test-core lint types imports bench bench-runtime bench-runtime-soak bench-soak bench-volume bench-kms bench-deploy bench-git bench-mysql bench-dashboard screenshots size compare simulate fuzz faults docs site clean
 
 help: ## Show this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 20
@@ -56,10 +56,16 @@ demo: $(DEMO_STAMP) ## Show a function, a deployment, a database failover and KM
 test: $(TEST_STAMP) lint types imports ## Check style, types and layers, then run the quick tests
 	$(PYTEST) -m "not containers and not slow" --junitxml=$(REPORTS)/tests.xml
 
-# Each of the longer tests runs whole systems or brokers. More than two at a time starve each other.
-test-all: test ## The same, then the longer tests and those in containers
+test-all: test test-slow ## All of `make test`, then the slow tests and those in containers
+
+# Most slow tests run whole systems or brokers. More than two at a time starve each other.
+test-slow: $(STAMP) ## Only the tests that `make test` leaves out
 	$(PYTEST) --numprocesses 2 -m "slow and not containers" --junitxml=$(REPORTS)/slow.xml
 	$(BIN)/python -m pytest -m containers --junitxml=$(REPORTS)/containers.xml
+
+test-core: $(TEST_STAMP) ## Only the framework's quick tests on the embedded log, the bare wheel and the tutorial
+	$(PYTEST) -m "not containers and not slow and not kafka" tests/events tests/runtime
+	$(PYTEST) tests/release/test_core.py tests/integration/test_tutorial.py
 
 lint: $(TEST_STAMP) ## Check style and format
 	$(BIN)/ruff check .

@@ -36,7 +36,9 @@ def sbom(source: Path, wheel_sha256: str) -> dict[str, Any]:
     }
     locked = LOCKED.findall((source / "requirements.lock").read_text())
     components = [_component(*each) for each in locked]
-    direct = {re.sub(r"[_.]", "-", re.split(r"[^\w.-]", each)[0].lower()) for each in project["dependencies"]}
+    extras = project["optional-dependencies"]
+    requirements = [*project["dependencies"], *extras["gateway"], *extras["services"]]
+    direct = {re.sub(r"[_.]", "-", re.split(r"[^\w.-]", text)[0].lower()) for text in requirements}
     needed = [each["bom-ref"] for each in components if each["name"] in direct]
     vendored = [_vendored(*each) for each in VENDORED.findall((source / VENDOR_LIST).read_text())]
     components += vendored

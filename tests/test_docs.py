@@ -21,7 +21,7 @@ CLASSES = sorted(capability.installed().registry.classes.values(), key=lambda cl
 PAGES = pages.pages()
 README = Page(ROOT / "README.md")
 FRAMEWORK = Page(ROOT / "docs" / "internals" / "framework.md")
-LINES_MAX = 150
+LINES_MAX = 130
 NAMED = re.compile(r"(SIXFOLD_[A-Z0-9_]*[A-Z0-9])(?![A-Z0-9_])")
 
 
@@ -84,13 +84,12 @@ def test_every_variable_that_the_code_names_is_on_the_page_of_variables() -> Non
     assert named - set(reference.variables()) == set()
 
 
-def test_the_readme_is_short_and_shows_a_function_at_once() -> None:
-    """A reader sees working code on the first screen, and finds the two commands that a newcomer needs."""
+def test_the_readme_is_short_and_has_the_two_commands_on_its_first_screen() -> None:
+    """A picture and the two commands come first, then a function."""
     assert README.text.count("\n") <= LINES_MAX
-    assert README.blocks[0].kind == "python"
-    assert "@function(" in README.blocks[0].text
-    assert README.text[: README.text.index("@function(")].count("\n") < 25
-    assert {"make demo\n", "make test\n"} <= {block.text for block in README.blocks}
+    first_screen = "\n".join(README.text.splitlines()[:30])
+    assert all(text in first_screen for text in ("](docs/images/", "\nmake demo", "\nmake test"))
+    assert "@function(" in next(block.text for block in README.blocks if block.kind == "python")
 
 
 def test_every_page_is_listed_in_the_index() -> None:

@@ -107,6 +107,7 @@ def test_cosign_signs_by_a_key_that_it_makes(cloud: Cloud, guards: Path, say: Sa
     run(*verify, "--key", key, release, code=1)
 
 
+@pytest.mark.slow
 @INSTALLING
 async def test_vault_unseals_itself_with_a_key(cloud: Cloud, guards: Path, key: str, tmp_path: Path) -> None:
     """At each start, without a person."""

@@ -119,6 +119,7 @@ async def test_records_come_back_at_their_offsets_with_commits_and_tables(
     assert not (target / system_file.RESTORING_FILE).exists()
 
 
+@pytest.mark.slow
 async def test_a_restore_deletes_only_the_topics_of_its_own_last_attempt(
     system: System, cluster: buses.Place, names: naming.Names, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -53,6 +53,7 @@ async def test_an_address_that_never_answers_is_given_up(tmp_path: Path) -> None
             await _kafka(address, tmp_path, connect_timeout_s=0.3, answer_timeout_s=1.0).__aenter__()
 
 
+@pytest.mark.slow
 async def test_a_broker_that_takes_connections_may_be_slow_to_answer(
     kafka_bootstrap: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -68,6 +69,7 @@ async def test_a_broker_that_takes_connections_may_be_slow_to_answer(
     assert "does not respond yet; waiting" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 async def test_a_deleted_topic_can_cause_a_partial_write(cluster: buses.Place, kafka: Bus, names: naming.Names) -> None:
     stays, goes = await make(kafka, names("stays")), await make(kafka, names("goes"))
     both = [NewRecord(stays, b"x"), NewRecord(goes, b"x")]
@@ -141,6 +143,7 @@ async def test_a_late_member_is_fenced(cluster: buses.Place, kafka: Bus, names: 
         assert await contents(kafka, output) == [b"before"]
 
 
+@pytest.mark.slow
 async def test_a_consumer_that_lost_its_group_must_be_opened_again(kafka: Bus, names: naming.Names) -> None:
     topic, group = await make(kafka, names("t")), names("group")
     await numbered(kafka, topic, 0, 1)

@@ -120,6 +120,7 @@ async def test_a_takeover_reads_only_what_the_standby_lacks(two: Two) -> None:
     assert found == {b"%04d" % key: b"new" if key in (0, 1, 40) else b"old" for key in range(41)}
 
 
+@pytest.mark.slow
 async def test_a_standby_is_never_behind_what_its_partition_reflects(two: Two, kafka: Bus, names: naming.Names) -> None:
     output = await make(kafka, names("out"))
     place = buses.Place(two.cluster.url, two.cluster.data_dir / "one")

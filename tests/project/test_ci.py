@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -15,7 +16,7 @@ ROOT = Path(__file__).parents[2]
 
 # A tool that notes its call, and answers what .ci/run reads.
 TOOL = """#!/bin/sh
-echo "$(basename "$0") $*" >>"$CALLS"
+echo "$(basename "$0") $*${SIXFOLD_FETCH_PROGRAMS:+ (fetched programs)}${PYTHON:+ (another Python)}" >>"$CALLS"
 case "$(basename "$0") $*" in
   "${FAILS:-nothing}"*) printf %s "$SAYS"; exit 7 ;;
   "containers engine") echo "export DOCKER_HOST=unix:///nowhere" ;;
@@ -32,7 +33,10 @@ def ci(folder: Path, **variables: str) -> tuple[int, list[str]]:
     """
     tools, clone = folder / "bin", folder / "clone"
     ours = ("tests/kafka/containers", "tests/kafka/local", ".venv/bin/python", ".venv/bin/uv")
-    for path in (*(tools / name for name in ("make", "apt-get")), *(clone / name for name in ours)):
+    for path in (
+        *(tools / name for name in ("make", "apt-get", "git", "micromamba", "setpriv")),
+        *(clone / name for name in ours),
+    ):
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(TOOL)
         path.chmod(0o755)
@@ -40,7 +44,7 @@ def ci(folder: Path, **variables: str) -> tuple[int, list[str]]:
     shutil.copy(ROOT / ".ci" / "run", clone / ".ci" / "run")
     shutil.copy(ROOT / "requirements-dev.lock", clone)
     calls = folder / "calls"
-    environment = {"PATH": f"{tools}:{os.environ['PATH']}", "CALLS": str(calls), "SLOW": "yes", **variables}
+    environment = {"PATH": f"{tools}:{os.environ['PATH']}", "CALLS": str(calls), **variables}
     done = subprocess.run([clone / ".ci" / "run"], env=environment, capture_output=True, check=False)
     return done.returncode, calls.read_text().splitlines()
 
@@ -52,10 +56,19 @@ def test_a_known_flaw_of_a_locked_package_fails_the_checks(tmp_path: Path) -> No
     assert not [call for call in calls if call.startswith("make test")]
 
 
-@pytest.mark.parametrize("fails", ["make test-all", "make simulate SEEDS=500", "make demo"])
+@pytest.mark.parametrize(
+    "fails", ["make demo", "make test ", "micromamba", "make test-slow", "make simulate SEEDS=500"]
+)
 def test_a_step_that_fails_fails_the_checks(tmp_path: Path, fails: str) -> None:
     code, calls = ci(tmp_path, FAILS=fails)
     assert (code, calls[-1]) == (7, "containers stop")
+
+
+def test_the_readmes_commands_run_first_with_the_default_python_and_fetched_programs(tmp_path: Path) -> None:
+    code, calls = ci(tmp_path, PYTHON="/usr/bin/python3")
+    demo, test, *_ = (call for call in calls if call.startswith("make "))
+    assert (code, demo) == (0, "make demo (fetched programs)")
+    assert re.fullmatch(r"make test REPORTS=\S+ \(fetched programs\)", test)
 
 
 def test_a_missing_service_is_a_failure_in_ci(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import re
+import subprocess
+import sys
 import tomllib
+import venv
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -11,10 +15,13 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 ROOT = Path(__file__).parents[2]
-IMAGE, DEV = "requirements.lock", "requirements-dev.lock"
+IMAGE, TEST, DEV = "requirements.lock", "requirements-test.lock", "requirements-dev.lock"
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
-NEEDED = [*PROJECT["project"]["dependencies"], *PROJECT["build-system"]["requires"]]
-DIRECT = {IMAGE: NEEDED, DEV: [*NEEDED, *PROJECT["project"]["optional-dependencies"]["dev"]]}
+EXTRAS, GROUPS = PROJECT["project"]["optional-dependencies"], PROJECT["dependency-groups"]
+NEEDED = [*PROJECT["project"]["dependencies"], *EXTRAS["gateway"], *EXTRAS["services"], *GROUPS["build"]]
+NEEDED.remove("sixfold[gateway]")
+FOR_TESTS = [*NEEDED, *EXTRAS["hsm"], *EXTRAS["otel"], *EXTRAS["protobuf"], *EXTRAS["reload"], *GROUPS["test"][1:]]
+DIRECT = {IMAGE: NEEDED, TEST: FOR_TESTS, DEV: [*FOR_TESTS, *GROUPS["dev"][1:]]}
 PACKAGE = re.compile(r"^([a-z0-9-]+)==(\S+)(?: ; .+)? \\\n(?:    --hash=sha256:[0-9a-f]{64}(?: \\)?\n)+", re.MULTILINE)
 
 
@@ -50,16 +57,35 @@ def test_a_lock_holds_versions_with_their_hashes_and_nothing_else(lock: str) -> 
     assert PACKAGE.sub("", text_of(lock)) == ""
 
 
-def test_the_image_has_the_versions_that_the_tests_run_with() -> None:
-    """Each package of the image is in the other lock, in the same version."""
+@pytest.mark.parametrize("lock", [IMAGE, TEST])
+def test_the_image_has_the_versions_that_the_tests_run_with(lock: str) -> None:
+    """Each package of a smaller lock is in the largest one, in the same version."""
     tested = versions(DEV)
-    assert {name: each for name, each in versions(IMAGE).items() if tested.get(name) != each} == {}
+    assert {name: each for name, each in versions(lock).items() if tested.get(name) != each} == {}
 
 
-@pytest.mark.parametrize(("file", "lock"), [("packaging/Containerfile", IMAGE), ("Makefile", DEV)])
-def test_the_image_and_make_setup_install_by_hash(file: str, lock: str) -> None:
+def test_the_image_installs_by_hash() -> None:
     """What is locked first, then Sixfold itself, for which nothing more is fetched, not even what builds it."""
-    locked, ours, *_ = (*re.findall(r"pip install (.*)", (ROOT / file).read_text()), "")
-    assert "--require-hashes" in locked
-    assert lock in locked
+    locked, ours = re.findall(r"pip install (.*)", (ROOT / "packaging" / "Containerfile").read_text())
+    assert f"--require-hashes --requirement /{IMAGE}" in locked
     assert "--no-deps --no-build-isolation" in ours
+
+
+@pytest.mark.slow
+def test_make_rejects_a_package_with_another_hash(tmp_path: Path) -> None:
+    """Both uv and pip are tried, with a real wheel."""
+    with zipfile.ZipFile(tmp_path / "sample-1-py3-none-any.whl", "w") as wheel:
+        wheel.writestr("sample.py", "")
+        wheel.writestr("sample-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: sample\nVersion: 1\n")
+        wheel.writestr("sample-1.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+        wheel.writestr("sample-1.dist-info/RECORD", "")
+    lock, environment = tmp_path / "sample.lock", tmp_path / "venv"
+    lock.write_text(f"--no-index\n--find-links {tmp_path}\nsample==1 --hash=sha256:{'0' * 64}\n")
+    venv.create(environment, symlinks=True, with_pip=True)
+    (environment / "bin" / "uv").symlink_to(Path(sys.executable).with_name("uv"))
+    command = [sys.executable, str(ROOT / "packaging" / "install.py"), str(environment), str(lock)]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 1
+    assert "Hash mismatch" in result.stderr
+    assert "DO NOT MATCH THE HASHES" in result.stderr
+    assert not list(environment.rglob("site-packages/sample.py"))

@@ -1,4 +1,4 @@
-"""The image's line in the README, the systemd units and the manifests for Kubernetes are valid, and start what Sixfold has."""
+"""The image's commands in the documentation, the systemd units and the manifests for Kubernetes are valid, and start what Sixfold has."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ import sys
 from pathlib import Path
 from typing import Any
 
-import kubernetes_validate  # type: ignore[import-untyped]
 import pytest
 import yaml
 from tests.conftest import missing
@@ -41,17 +40,19 @@ def test_systemd_accepts_a_unit_and_sixfold_its_command(unit: Path, tmp_path: Pa
     commandline.check_line(command.replace("%i", "a1").replace("$OPTIONS", ""))
 
 
-def test_the_readmes_docker_line_fits_the_image() -> None:
+def test_the_documented_docker_commands_fit_the_image() -> None:
     """Its file, its port on loopback, its data folder, and the command that `SixfoldContainer` runs in the tests."""
-    [line] = re.findall(r"`(docker run .*)`", (PACKAGING.parent / "README.md").read_text())
-    found = re.search(r" -p 127\.0\.0\.1:6480:(\d+) -v sixfold:(\S+) \$\(docker build -q -f (\S+) \.\)$", line)
-    assert found, line
-    port, folder, file = found.groups()
+    page = (PACKAGING.parent / "docs" / "operations" / "install.md").read_text()
+    [file] = re.findall(r"^docker build --file (\S+) --tag sixfold:local \.$", page, re.MULTILINE)
+    [(port, folder)] = re.findall(r" -p 127\.0\.0\.1:6480:(\d+) -v sixfold:(\S+) sixfold:local$", page, re.MULTILINE)
     lines = (PACKAGING.parent / file).read_text().splitlines()
     assert {f"EXPOSE {port}", f"ENV SIXFOLD_DATA_DIR={folder}", 'CMD ["up", "--host", "0.0.0.0"]'} <= set(lines)
 
 
+@pytest.mark.slow
 def test_kubernetes_schemas_accept_each_object() -> None:
+    import kubernetes_validate  # 100 MB, which `make test` does not install
+
     for item in json.loads(json.dumps(ITEMS)):
         kubernetes_validate.validate(item, OLDEST_KUBERNETES, strict=True)
 

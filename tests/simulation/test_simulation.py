@@ -27,6 +27,7 @@ replica moved, replica started anew, segment written anew, sync failed (EIO), sy
 tail of a partition lost, writer followed, zone cut off""".replace("\n", " ").split(", ")
 
 
+@pytest.mark.slow
 def test_lives_hold_and_every_fault_happens_in_them() -> None:
     """A few of the seeds that `make simulate` runs."""
     hits: Counter[str] = Counter()

@@ -64,7 +64,7 @@ async def pruned(system: System) -> None:
     kept.delete(min(kept.stored))
 
 
-@pytest.mark.parametrize("kind", ["folder", "s3"])
+@pytest.mark.parametrize("kind", ["folder", pytest.param("s3", marks=pytest.mark.slow)])
 async def test_snapshots_move_to_the_store_come_back_with_the_system_and_move_home(
     system: System, request: pytest.FixtureRequest, kind: str
 ) -> None:

@@ -345,12 +345,14 @@ hooks:
 ANSIBLE_FILES = {"appspec.yml": ANSIBLE, "setup/site.yml": PLAYBOOK, "setup/files/note": "noted"}
 
 
+@pytest.mark.slow
 async def test_a_playbook_runs_in_the_sandbox_with_its_files_and_variables(one: System) -> None:
     sent = await send(one, ANSIBLE_FILES, instance="s-1")
     await sent.succeeds()
     assert (sent.root / "from-ansible").read_text() == f"it's: here 8 2 noted {os.geteuid()}"
 
 
+@pytest.mark.slow
 async def test_a_playbook_runs_as_another_user(one: System) -> None:
     if os.geteuid() != 0:
         missing("scripts run as another user only where the agent is root")

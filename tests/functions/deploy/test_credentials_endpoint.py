@@ -86,6 +86,7 @@ def settings_of(system: System, instance: str) -> Settings:
     return Settings(instance, system.url, str(system.folder(instance)), str(credential), public_key="unused")
 
 
+@pytest.mark.slow
 async def test_the_example_opens_its_settings_as_its_page_says(system: System) -> None:
     folder = system.data_dir.parent
     copy = shutil.copytree(EXAMPLE, folder / "examples" / EXAMPLE.name)

@@ -124,6 +124,7 @@ def servers(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Server, Server]]:
         second.shutdown()
 
 
+@pytest.mark.slow
 async def test_an_object_in_s3_is_checked_by_version_etag_and_digest(
     process: Process, s3_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -98,6 +98,7 @@ class Holder(Kms):
         return None
 
 
+@pytest.mark.slow
 def test_our_kdf_is_the_one_of_sp_800_108() -> None:
     wanted = {"PRF": "HMAC_SHA256", "CTRLOCATION": "BEFORE_FIXED", "RLEN": "32_BITS"}
     count = 0
@@ -130,6 +131,7 @@ SIGNATURES = [
 ]  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("file", "spec", "algorithm"), SIGNATURES, ids=[each[0] for each in SIGNATURES])
 def test_verify_takes_the_right_signatures_and_no_others(file: str, spec: str, algorithm: str) -> None:
     kms, results = Holder(), set()
@@ -152,6 +154,7 @@ OAEP = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("file", "spec", "algorithm"), OAEP, ids=[each[0] for each in OAEP])
 def test_decrypt_opens_the_right_ciphertexts_and_no_others(file: str, spec: str, algorithm: str) -> None:
     kms, count = Holder(), 0
@@ -173,6 +176,7 @@ CURVES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("curve", "spec", "of"), CURVES, ids=[each[0] for each in CURVES])
 def test_a_shared_secret_needs_a_point_on_the_curve(curve: str, spec: str, of: ec.EllipticCurve) -> None:
     kms = Holder()

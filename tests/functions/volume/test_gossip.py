@@ -177,6 +177,7 @@ def test_a_copy_comes_back_to_a_peer_that_had_a_gap_itself_and_is_ahead_once_tha
     assert all(made.due(own(20), now + tick) is None for tick in range(5000))
 
 
+@pytest.mark.slow
 async def test_an_emptied_copy_is_filled_by_its_peers_and_counts_once_a_writer_admits_it(aged: InsideVolume) -> None:
     """Only a writer can say how far the volume goes."""
 

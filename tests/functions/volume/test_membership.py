@@ -354,6 +354,7 @@ async def test_a_replacement_is_undone_and_a_lost_quorum_refuses_one(volume: Ins
             await nodes.begin(client, "c1", undo=False, timeout_s=30.0)
 
 
+@pytest.mark.slow
 async def test_a_copy_is_replaced_under_appends_and_everyone_learns_of_it(tmp_path: Path) -> None:
     """A backup and a replica that followed the old copy, a replica that begins later, a scrub, a comparison."""
     folder = tmp_path / "backups"

@@ -196,6 +196,7 @@ async def test_a_damaged_folder_stays_if_too_few_others_count_or_it_was_damaged_
     assert (aside(volume, "b2"), path.read_bytes()) == ([earlier], before)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 async def test_full_copies_serve_and_free_space_after_a_trim(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     segment_bytes = 20_000

@@ -209,6 +209,7 @@ def test_any_callable_in_a_package_is_found_as_on_aws(sixfold: Sixfold, tmp_path
     assert '"result":{"price": 7, "nan": NaN}' in found
 
 
+@pytest.mark.slow
 async def test_run_all_handles_invocations_and_event_source_mappings(
     served: Served, sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch
 ) -> None:

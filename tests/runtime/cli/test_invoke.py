@@ -7,6 +7,7 @@ import re
 import stat
 from pathlib import Path
 
+import pytest
 from tests.runtime.cli.commands import ORDER, ORDERS, Sixfold, running, until
 
 from sixfold import bus
@@ -56,6 +57,7 @@ def test_a_stored_record_is_selected_by_its_position(sixfold: Sixfold, app: list
     assert "order.accepted" not in {row["name"] for row in sixfold.json(*app, "topics")}
 
 
+@pytest.mark.slow
 def test_a_recording_is_replayed_and_shows_changed_outputs(sixfold: Sixfold, app: list[str], tmp_path: Path) -> None:
     for cents in (5, -5):
         order = json.dumps({"order_id": "o-1", "amount_cents": cents})
@@ -92,6 +94,7 @@ def test_a_recording_is_replayed_and_shows_changed_outputs(sixfold: Sixfold, app
     elsewhere.good(*words, *expected)
 
 
+@pytest.mark.slow
 def test_shadow_shows_where_a_new_version_differs_and_emits_nothing(sixfold: Sixfold, app: list[str]) -> None:
     new = sixfold.data_dir.parent / "orders_2.py"
     new.write_text(ORDERS.replace("order_id=order.order_id", "order_id=order.order_id.upper()"))

@@ -45,6 +45,7 @@ def test_a_function_runs_until_a_signal_and_prints_to_standard_output(sixfold: S
     assert "git.pushed" not in topics
 
 
+@pytest.mark.slow
 def test_detached_functions_are_replaced_by_a_working_version_and_stopped_by_down(
     sixfold: Sixfold, app: list[str]
 ) -> None:
@@ -70,6 +71,7 @@ def test_detached_functions_are_replaced_by_a_working_version_and_stopped_by_dow
     assert "sixfold up" in sixfold.bad("down", code=2), "nothing runs any more"
 
 
+@pytest.mark.slow
 def test_dead_letters_can_be_listed_shown_redriven_and_dropped(sixfold: Sixfold, app: list[str]) -> None:
     [position] = sixfold.json(*app, "publish", "order.placed", "--data", ORDER.replace("5", "-5"))
     with running(sixfold, "run", f"{sixfold.app}:accept", ready="action=park"):
@@ -150,6 +152,7 @@ def worker_of(process: subprocess.Popen[str]) -> tuple[str, int]:
     return re.findall(r"name=(\S+)", line)[0], int(re.findall(r"pid=(\d+)", line)[0])
 
 
+@pytest.mark.slow
 def test_workers_share_partitions_and_restart_after_a_crash(sixfold: Sixfold, app: list[str]) -> None:
     process = sixfold.start("run", "--workers", "2", "--member-prefix", "here", str(sixfold.app))
     pids = dict([worker_of(process), worker_of(process)])
@@ -164,6 +167,7 @@ def test_workers_share_partitions_and_restart_after_a_crash(sixfold: Sixfold, ap
     assert said.count("state=stopped") == said.count("action=ended") == 2
 
 
+@pytest.mark.slow
 def test_reload_runs_an_edited_function_and_survives_broken_edits(sixfold: Sixfold, app: list[str]) -> None:
     sixfold.good(*app, "publish", "order.placed", "--data", ORDER)  # from now on this process knows the event types
     process = sixfold.start("run", "--reload", str(sixfold.app))
@@ -309,6 +313,7 @@ async def letters(opened: bus.Bus, function: str) -> Sequence[dead_letters.DeadL
         return [dead_letters.read(record) for record in (await consumer.fetch())[place]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("function", "reason"),
     [

@@ -29,6 +29,7 @@ def test_functions_that_run_alone_are_shown_without_a_gateway(sixfold: Sixfold, 
         assert {row["name"]: row["lag"] for row in sixfold.json("topics")}["order.placed"] == {"accept": 0}
 
 
+@pytest.mark.slow
 def test_live_top_is_redrawn_until_a_key_ends_it_and_restores_the_terminal(sixfold: Sixfold) -> None:
     with running(sixfold, "run", str(sixfold.app), ready="assigned"):
         for key in (b"q", b"\x03"):

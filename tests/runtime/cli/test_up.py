@@ -73,6 +73,7 @@ def health(sixfold: Sixfold) -> dict[str, Any]:
         return found
 
 
+@pytest.mark.slow
 def test_the_system_runs_all_processes_once(system: Sixfold) -> None:
     names = set(processes(system))
     assert {"functions", "gateway", "volume.writer", *ZONE_A} <= names
@@ -110,6 +111,7 @@ def test_other_users_of_the_machine_reach_no_file_and_no_socket(system: Sixfold)
     assert not [path for path in (*commands, *(system.data_dir / "logs").iterdir()) if token in path.read_text()]
 
 
+@pytest.mark.slow
 def test_the_gateway_knows_the_topics_schemas_and_state_of_a_users_function(system: Sixfold) -> None:
     placed = {"ce-id": "e-1", "ce-source": "/tests", "ce-type": "order.placed", "ce-specversion": "1.0"}
     with client(system) as asking:
@@ -182,6 +184,7 @@ def test_the_system_restarts_after_its_supervisor_was_killed_and_stops_completel
     assert not (system.data_dir / "run" / "control.sock").exists()
 
 
+@pytest.mark.slow
 def test_up_reports_a_used_port_and_a_missing_sandbox(sixfold: Sixfold, bubblewrap_fails: None) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
@@ -198,6 +201,7 @@ def test_up_reports_a_used_port_and_a_missing_sandbox(sixfold: Sixfold, bubblewr
     assert stat.S_IMODE(sixfold.data_dir.stat().st_mode) == 0o700, "it is private before anything is in it"
 
 
+@pytest.mark.slow
 def test_a_detached_system_keeps_no_pipe_and_no_colour_of_its_caller(sixfold: Sixfold) -> None:
     """A tool such as make waits until all have closed its pipes."""
     (reading, writing), (terminal, theirs) = os.pipe(), pty.openpty()
@@ -229,6 +233,7 @@ def test_dry_run_shows_the_processes_and_starts_none(sixfold: Sixfold) -> None:
     assert not (sixfold.data_dir / "run").exists()
 
 
+@pytest.mark.slow
 def test_gateways_that_share_a_port_create_a_user_once_and_replace_each_other(sixfold: Sixfold) -> None:
     up = sixfold.start("up", "--port", "0", "--gateways", "2", "--only", "kms,iam")
     until(up, "Next")

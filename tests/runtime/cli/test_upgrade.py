@@ -160,6 +160,7 @@ CASES = [
 ]
 
 
+@pytest.mark.slow
 def test_the_data_of_this_version_is_readable_and_each_probe_finds_it(sixfold: Sixfold, folder: Path) -> None:
     """So the versions that capabilities declare are those that their code writes."""
     before = disks.contents(folder)

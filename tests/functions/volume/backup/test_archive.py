@@ -27,7 +27,7 @@ from sixfold_functions.volume.encryption.keyring import KeyAccessDeniedError, Ke
 from sixfold_functions.volume.encryption.settings import KeySettings
 
 
-@pytest.fixture(params=["memory", "obstore", "folder", "s3"])
+@pytest.fixture(params=["memory", "obstore", "folder", pytest.param("s3", marks=pytest.mark.slow)])
 def kept(request: pytest.FixtureRequest, tmp_path: Path) -> object_store.Store:
     """A store of each kind."""
     match request.param:
@@ -103,6 +103,7 @@ def test_a_url_that_cannot_be_is_refused_without_its_secrets(url: str, said: str
     assert "secret" not in str(caught.value)
 
 
+@pytest.mark.slow
 def test_a_bucket_that_is_not_there_is_named(bucket: str) -> None:
     with pytest.raises(object_store.StoreError, match="s3://nobody-has-it/x: failed to list"):
         object_store.open_store("s3://nobody-has-it/x").names()

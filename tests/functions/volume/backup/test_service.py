@@ -52,6 +52,7 @@ def backup(tmp_path: Path) -> Backup:
     return lambda: opened(tmp_path / "backups")
 
 
+@pytest.mark.slow
 async def test_what_is_acknowledged_reaches_the_backup_without_a_zone_and_after_errors_of_the_store(
     volume: InsideVolume, backup: Backup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -122,6 +123,7 @@ async def test_a_retention_that_cannot_be_is_refused(tmp_path: Path, days: str) 
             await services.run_backup(volume.process("volume.backup", {"retention-days": days}))
 
 
+@pytest.mark.slow
 async def test_a_trimmed_volume_replaces_a_copy_and_is_restored(
     tmp_path: Path, place: buses.Place, names: naming.Names, monkeypatch: pytest.MonkeyPatch
 ) -> None:

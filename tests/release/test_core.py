@@ -1,0 +1,182 @@
+"""The wheel without extras: it is small, it runs functions, and a command that needs an extra names it."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import sysconfig
+import tomllib
+import venv
+from collections.abc import Iterator
+from importlib import metadata
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+from tests.support import releases
+from tests.support.pages import ROOT, Page
+
+from sixfold import capability, extras
+
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+PACKAGES_MAX = 30
+BYTES_MAX = 80_000_000
+FILES = {block.file: block.text for block in Page(ROOT / "README.md").blocks if block.file}
+ORDER = '{"customer": "ada", "amount_cents": 40000}'
+
+
+def resolve(requirements: list[str]) -> dict[str, metadata.Distribution]:
+    """Returns the installed distributions that `requirements` need, directly or indirectly."""
+    distributions: dict[str, metadata.Distribution] = {}
+    pending = [Requirement(text) for text in requirements]
+    while pending:
+        requirement = pending.pop()
+        name = canonicalize_name(requirement.name)
+        is_needed = requirement.marker is None or requirement.marker.evaluate({"extra": ""})
+        if is_needed and name not in distributions:
+            distributions[name] = metadata.distribution(name)
+            pending += map(Requirement, distributions[name].requires or ())
+    return distributions
+
+
+class Installation:
+    """A virtual environment with the wheel and only the given packages, which are links to those of the tests."""
+
+    def __init__(self, directory: Path, wheel: Path, requirements: list[str]) -> None:
+        self.directory = directory
+        self.bin = directory / ".venv" / "bin"
+        venv.create(self.bin.parent, symlinks=True)
+        uv = Path(sys.executable).with_name("uv")
+        releases.run(
+            uv, "pip", "install", "--python", self.bin / "python", "--no-deps", "--offline", "--no-cache", wheel
+        )
+        [self.packages] = self.bin.parent.glob("lib/*/site-packages")
+        files = [file for distribution in resolve(requirements).values() for file in distribution.files or ()]
+        for name in {file.parts[0] for file in files} - {"..", "__pycache__"}:
+            (self.packages / name).symlink_to(Path(sysconfig.get_path("purelib"), name))
+        for name, text in FILES.items():
+            (directory / name).write_text(text)
+
+    def run(self, *arguments: str) -> str:
+        """Returns the output of `sixfold ARGUMENTS`, which must succeed."""
+        return releases.run(self.bin / "sixfold", *arguments, cwd=self.directory)
+
+    def call(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("SIXFOLD_")}
+        command = [str(self.bin / "sixfold"), *arguments]
+        return subprocess.run(command, cwd=self.directory, env=environment, capture_output=True, text=True, check=False)
+
+    def publish_and_tail(self) -> str:
+        self.run("--app", "app.py", "publish", "order.placed", "--data", ORDER, "--count", "3")
+        return self.run("--app", "app.py", "tail", "limit.reached", "--follow", "--count", "1")
+
+
+@pytest.fixture(scope="module")
+def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return releases.wheel(ROOT, tmp_path_factory.mktemp("dist"))
+
+
+@pytest.fixture(scope="module")
+def core(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installation]:
+    installation = Installation(tmp_path_factory.mktemp("core"), wheel, PROJECT["dependencies"])
+    yield installation
+    installation.call("down")
+
+
+def test_the_core_is_small(core: Installation) -> None:
+    paths = [Path(parent, name) for parent, _, names in os.walk(core.packages, followlinks=True) for name in names]
+    assert len(list(core.packages.glob("*.dist-info"))) <= PACKAGES_MAX
+    assert sum(path.stat().st_size for path in paths if path.suffix != ".pyc") <= BYTES_MAX
+
+
+def test_the_core_runs_the_readmes_function(core: Installation) -> None:
+    assert "amount_cents" in core.run("--app", "app.py", "event", "sample", "order.placed")
+    core.run("invoke", "app.py:check_limit", "--data", ORDER)
+    core.run("run", "--detach", "app.py")
+    assert '{"customer":"ada"}' in core.publish_and_tail()
+    assert "check_limit" in core.run("functions")
+    assert "faults: 0" in core.run("--app", "app.py", "doctor", "--port", "0")
+
+
+def test_every_command_works_or_names_its_extra(core: Installation) -> None:
+    """Loads all commands, and the Kafka back end, in one process."""
+    script = """
+import sixfold.bus.kafka.bus, sixfold.testing
+from sixfold import extras
+from sixfold.cli import main
+for name, verb in main.Root().verbs().items():
+    try:
+        main.load(name, verb)
+    except extras.MissingExtraError as error:
+        print(name, str(error).rpartition(": ")[2])
+"""
+    output = releases.run(core.bin / "python", "-c", script, cwd=core.directory)
+    commands = dict(line.split(" ", 1) for line in output.splitlines())
+    assert commands.pop("up") == "pip install 'sixfold[gateway]'"
+    assert set(commands.values()) == {"pip install 'sixfold[services]'"}
+    assert {provider.name for provider in capability.discover() if provider.commands} <= set(commands)
+
+
+@pytest.mark.parametrize(
+    ("command", "extra"),
+    [
+        ("up", "gateway"),
+        ("run gateway", "gateway"),
+        ("run volume.storage --copy a1", "services"),
+        ("mysql up a", "services"),
+    ],
+)
+def test_a_command_that_needs_an_extra_names_it(core: Installation, command: str, extra: str) -> None:
+    result = core.call(*command.split())
+    assert (result.returncode, result.stdout) == (2, "")
+    assert result.stderr.endswith(f"install it: pip install 'sixfold[{extra}]'\n")
+
+
+@pytest.mark.parametrize("extra", extras.MODULES)
+def test_the_modules_of_an_extra_are_those_of_its_requirements(extra: str) -> None:
+    requirements = PROJECT["optional-dependencies"][extra]
+    expected = {Requirement(text).name for text in requirements}
+    if "sixfold[gateway]" in requirements:
+        expected = expected - {"sixfold"} | set(extras.MODULES["gateway"])
+    assert set(extras.MODULES[extra]) == expected
+
+
+def test_the_readmes_test_passes_with_only_pytest_added(wheel: Path, tmp_path: Path) -> None:
+    installation = Installation(tmp_path, wheel, [*PROJECT["dependencies"], "pytest"])
+    assert "1 passed" in releases.run(installation.bin / "python", "-m", "pytest", cwd=tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.kafka
+def test_the_core_runs_the_readmes_function_on_kafka(wheel: Path, kafka_bootstrap: str, tmp_path: Path) -> None:
+    """With other names, because the cluster is shared."""
+    installation = Installation(tmp_path, wheel, PROJECT["dependencies"])
+    prefix = f"core{os.urandom(4).hex()}"
+    app = FILES["app.py"].replace("OrderPlaced(Event,", f'OrderPlaced(Event, type="{prefix}.order",')
+    app = app.replace("LimitReached(Event,", f'LimitReached(Event, type="{prefix}.limit",')
+    (tmp_path / "app.py").write_text(app.replace("check_limit", prefix))
+    options = ("--bus", f"kafka://{kafka_bootstrap}", "--app", "app.py")
+    try:
+        installation.run(*options, "run", "--detach")
+        installation.run(*options, "publish", f"{prefix}.order", "--data", ORDER, "--count", "3")
+        assert '{"customer":"ada"}' in installation.run(*options, "tail", f"{prefix}.limit", "--follow", "--count", "1")
+    finally:
+        installation.call("down")
+
+
+@pytest.mark.slow
+def test_the_gateway_runs_without_the_services(wheel: Path, tmp_path: Path) -> None:
+    installation = Installation(
+        tmp_path, wheel, [*PROJECT["dependencies"], *PROJECT["optional-dependencies"]["gateway"]]
+    )
+    try:
+        result = installation.call("--app", "app.py", "up", "--detach", "--port", "0")
+        assert result.returncode == 0, result.stderr
+        assert "pip install 'sixfold[services]'" in result.stderr
+        assert '{"customer":"ada"}' in installation.publish_and_tail()
+        assert "check_limit" in installation.run("top", "--once")
+        assert "http://127.0.0.1" in installation.run("dashboard", "--print")
+    finally:
+        installation.call("down")
