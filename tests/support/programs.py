@@ -26,7 +26,7 @@ def provide(program: str) -> str:
     """Puts `program` on the PATH of this process. Returns why it cannot be used and what to install; empty if it can."""
     package = PACKAGES[program]
     try:
-        programs = debian.find(program, [package])
+        programs = _find(program)
     except debian.PackageError as error:
         return f"{program} is missing; install the package {package} ({error})"
     if programs.root is not None:
@@ -38,8 +38,13 @@ def provide(program: str) -> str:
 
 
 def prefix(program: str) -> Path:
-    """Returns the directory that has the `usr` of `program`. Call `provide` first."""
-    return debian.find(program, [PACKAGES[program]]).root or Path("/")
+    """Returns the directory that has the `usr` of `program`. Raises PackageError."""
+    return _find(program).root or Path("/")
+
+
+@functools.cache  # later, the launchers on the PATH would count as installed
+def _find(program: str) -> debian.Programs:
+    return debian.find(program, [PACKAGES[program]])
 
 
 def _write_launchers(programs: debian.Programs) -> Path:

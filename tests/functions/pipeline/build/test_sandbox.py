@@ -199,7 +199,7 @@ async def test_a_program_that_the_sandbox_lacks_can_be_named(
 
 async def test_a_build_finds_the_sixfold_that_runs_it(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also one that was installed from a clone, as here, into an environment that is not activated."""
-    monkeypatch.setenv("PATH", os.defpath)
+    monkeypatch.setenv("PATH", f"{os.defpath}{os.pathsep}{os.path.dirname(shutil.which('bwrap') or '')}")
     report, _ = await machine.build("sixfold --version")
     assert report.status == "Succeeded", report.log_tail
 
