@@ -20,7 +20,7 @@ from tests.support.releases import ROOT, run
 PACKAGES = (ROOT / "runtime/sixfold", ROOT / "events/sixfold_events", ROOT / "functions/sixfold_functions")
 
 
-def test_the_wheel_has_every_file_of_the_three_packages_and_no_other(tmp_path: Path) -> None:
+def test_the_wheel_has_every_file_of_the_three_packages_the_pytest_plugin_and_no_other(tmp_path: Path) -> None:
     """Also schemas, samples, `py.typed` and the dashboard's files; nothing called events, functions or tests."""
     expected = {
         str(path.relative_to(package.parent))
@@ -29,7 +29,7 @@ def test_the_wheel_has_every_file_of_the_three_packages_and_no_other(tmp_path: P
         if path.is_file() and "__pycache__" not in path.parts
     }
     with zipfile.ZipFile(releases.wheel(ROOT, tmp_path)) as archive:
-        assert {name for name in archive.namelist() if ".dist-info/" not in name} == expected
+        assert {name for name in archive.namelist() if ".dist-info/" not in name} == {*expected, "pytest_sixfold.py"}
     assert {f"{package.name}/py.typed" for package in PACKAGES} <= expected
 
 
