@@ -6,6 +6,7 @@ import asyncio
 import dataclasses
 import datetime
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 from typing import Any, cast
 from unittest import mock
 
@@ -20,7 +21,7 @@ from sixfold.bus.reader import TopicView
 from sixfold.errors import DeclarationError
 from sixfold.function import AnyFunction
 from sixfold.state.windows import Tumbling
-from sixfold.testing import Faults, Harness
+from sixfold.testing import Faults, Harness, UnexpectedDeadLetterError
 
 
 class Copied(Event, topic="shop.copies", key="number"):
@@ -60,6 +61,48 @@ async def test_the_harness_raises_the_error_of_a_worker_that_cannot_be_created()
     failing = mock.patch("sixfold.worker.runner.Worker", side_effect=DeclarationError("wrong"))
     with failing, pytest.raises(DeclarationError, match="wrong"):
         await asyncio.wait_for(Harness(single).__aenter__(), 30)
+
+
+@function(on=Order, emits=Bill, retry=Retry(attempts_max=2))
+async def divide(order: Order, ctx: Context) -> None:
+    ctx.emit(Bill(number=100 // order.number))
+
+
+async def fail_once(harness: Harness) -> None:
+    await harness.publish(Order(number=0))
+    await harness.until_idle()
+
+
+async def test_an_unexpected_dead_letter_fails_the_test_with_the_traceback_of_the_handler() -> None:
+    with pytest.raises(
+        UnexpectedDeadLetterError, match=r"(?s)divide failed on shop.orders.*100 // order.*ZeroDivision"
+    ):
+        async with Harness(divide) as harness:
+            await fail_once(harness)
+    assert not harness.data_dir.exists()
+
+
+async def test_a_failed_assertion_shows_the_traceback_of_the_handler() -> None:
+    async def run_test() -> None:
+        async with Harness(divide) as harness:
+            await fail_once(harness)
+            assert await harness.emitted(Bill), "no bill"
+
+    with pytest.raises(AssertionError, match=r"(?s)^no bill.*ZeroDivisionError"):
+        await run_test()
+
+
+async def test_only_dead_letters_that_the_test_has_read_are_expected(tmp_path: Path) -> None:
+    async def run_test() -> None:
+        async with Harness(divide, data_dir=tmp_path) as harness:
+            await fail_once(harness)
+            assert len(await harness.dead_letters(divide)) == 1
+            await fail_once(harness)
+
+    with pytest.raises(UnexpectedDeadLetterError, match="found 1;"):
+        await run_test()
+    async with Harness(divide, data_dir=tmp_path) as harness:  # those of an earlier harness do not count
+        await harness.until_idle()
 
 
 RETRY = Retry(attempts_max=100, backoff_s=0.1)

@@ -1,6 +1,15 @@
 """Test tools: run functions on an in-memory bus, with a clock and faults that the test controls."""
 
 from sixfold.testing.faults import Faults, InjectedCrashError
-from sixfold.testing.harness import LIMITS, Harness, LocalKeys, ManualClock, NotIdleError
+from sixfold.testing.harness import LIMITS, Harness, LocalKeys, ManualClock, NotIdleError, UnexpectedDeadLetterError
 
-__all__ = ["LIMITS", "Faults", "Harness", "InjectedCrashError", "LocalKeys", "ManualClock", "NotIdleError"]
+__all__ = [
+    "LIMITS",
+    "Faults",
+    "Harness",
+    "InjectedCrashError",
+    "LocalKeys",
+    "ManualClock",
+    "NotIdleError",
+    "UnexpectedDeadLetterError",
+]

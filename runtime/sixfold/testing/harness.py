@@ -10,6 +10,8 @@ Partitions, keys, offsets, retries, dead letters and tables behave as in product
 `until_idle` advances the clock to it. `until_idle` also raises the error of a function whose code contradicts its
 declaration. Encrypted fields are encrypted with keys of the harness (`harness.keys`).
 
+A dead letter fails the test at the end of the `async with` block, unless the test has read it with `dead_letters`.
+
 `Harness(accept, bus="kafka://127.0.0.1:9092")` runs the same test on a Kafka, in real time.
 """
 
@@ -52,6 +54,8 @@ LIMITS = dataclasses.replace(DEFAULT, linger_s=0.001, drain_s=2.0)
 
 
 LOOK_S = 0.1
+_TRACEBACKS_MAX = 3
+"""Number of unexpected dead letters whose traceback is shown."""
 _ROUNDING_S = 1e-6
 """Upper limit of rounding errors in sums of seconds."""
 
@@ -86,6 +90,10 @@ class LocalKeys:
 
 class NotIdleError(errors.SixfoldError, AssertionError):
     """Functions still had work when `until_idle` timed out. The message names them."""
+
+
+class UnexpectedDeadLetterError(errors.SixfoldError, AssertionError):
+    """A function gave up on a record, and the test did not read the dead letter. The message has the traceback."""
 
 
 class ManualClock:
@@ -127,6 +135,9 @@ class Harness:
     `data_dir` is a temporary directory by default. `bus` is a private embedded bus by default, or the URL of a Kafka
     that only tests use. On Kafka, the harness raises UsageError at the start if one of its topics has records, and
     deletes its topics at the end.
+
+    Raises UnexpectedDeadLetterError at the end if there is a new dead letter that `dead_letters` has not returned. If
+    the block fails for another reason, such as an assertion, that error gets the same text as a note.
     """
 
     def __init__(
@@ -183,6 +194,8 @@ class Harness:
             for each in functions
         ]
         self._tasks: list[asyncio.Task[None]] = []
+        self._expected_ends: dict[str, int] = {}
+        """For each dead-letter topic, the offset below which dead letters are expected."""
 
     async def __aenter__(self) -> Self:
         await self.bus.__aenter__()
@@ -194,6 +207,7 @@ class Harness:
             )
         await self.bus.create_topics([*self._topics.values()])
         await runner.create_topics(self.bus, self._functions)
+        self._expected_ends = await self._read_dead_letter_ends()  # `data_dir` may have those of an earlier test
         await announcements.announce(self.process.require_bus(), self.process.registry.classes.values(), self.clock)
         self.start()
         for run, task in zip(self._runs, self._tasks, strict=True):
@@ -213,12 +227,32 @@ class Harness:
         try:
             await self.stop()
             await self.process.resources.close()
+            unexpected = await self._read_unexpected_dead_letters()
             if self._is_shared:
                 for name in (*(spec.name for spec in await self._own_topics()), *self._changelogs()):
                     with contextlib.suppress(UnknownTopicError):
                         await self.bus.delete_topic(name)
         finally:
             await self._close()
+        if unexpected and error is None:
+            raise UnexpectedDeadLetterError(_describe_dead_letters(unexpected))
+        if unexpected and error is not None:
+            error.add_note(_describe_dead_letters(unexpected))
+
+    async def _read_dead_letter_ends(self) -> dict[str, int]:
+        """Returns the end offsets of the functions' dead-letter topics. Workers write only to partition 0."""
+        topics = {function.dead_letter_topic for function in self._functions} & set(await self.bus.topics())
+        return {topic: (await self.bus.offsets(TopicPartition(topic, 0))).end for topic in sorted(topics)}
+
+    async def _read_unexpected_dead_letters(self) -> list[DeadLetter]:
+        letters: list[DeadLetter] = []
+        for topic, end in (await self._read_dead_letter_ends()).items():
+            expected_end = self._expected_ends.get(topic, 0)
+            if end > expected_end:
+                records = await self.records(topic)
+                letters += [read(record) for record in records if record.offset >= expected_end]
+        names = {function.name for function in self._functions}
+        return [letter for letter in letters if letter.function in names]  # a topic may also have other records
 
     async def _close(self) -> None:
         await self.bus.__aexit__(None, None, None)
@@ -321,8 +355,11 @@ class Harness:
         return await resolver.decoded(self.process, decode)
 
     async def dead_letters(self, function: AnyFunction) -> list[DeadLetter]:
-        """Records that `function` sent to its dead-letter topic."""
-        return [read(record) for record in await self.records(function.dead_letter_topic)]
+        """Returns the records in the dead-letter topic of `function`. They then count as expected; later ones do not."""
+        records = await self.records(function.dead_letter_topic)
+        offsets = [record.offset for record in records if record.partition == 0]
+        self._expected_ends[function.dead_letter_topic] = max(offsets, default=-1) + 1
+        return [read(record) for record in records]
 
     async def records(self, topic: str) -> list[Record]:
         """All records of `topic`, by partition and offset. Raises UsageError if the topic does not exist."""
@@ -399,3 +436,19 @@ class Harness:
             activity = run.worker.activity() if run.worker is not None else None
             states.append(f"{run.function.name} has {lag} unhandled records ({activity})")
         return "; ".join(states)
+
+
+def _describe_dead_letters(letters: Sequence[DeadLetter]) -> str:
+    summary = (
+        f"expected no dead letter, found {len(letters)}; fix the handler, or, if the test expects this failure, read "
+        "the dead letters with `await harness.dead_letters(function)`"
+    )
+    parts = [summary]
+    for letter in letters[:_TRACEBACKS_MAX]:
+        position = f"{letter.topic}:{letter.partition}:{letter.offset}"
+        parts.append(
+            f"{letter.function} failed on {position} in attempt {letter.attempts}:\n{letter.error_stack.rstrip()}"
+        )
+    if len(letters) > _TRACEBACKS_MAX:
+        parts.append(f"{len(letters) - _TRACEBACKS_MAX} more are not shown")
+    return "\n\n".join(parts)
