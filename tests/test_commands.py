@@ -10,6 +10,8 @@ from tests.support import commandline
 COMMANDS = commandline.commands()
 WITHOUT_JSON = {
     "audit prove": "prints a proof, which is JSON",
+    "completion": "prints a shell script",
+    "help": "prints the help",
     "mysql shell": "becomes MariaDB's own client",
     "new": "prints Python",
     "run": "runs until it is stopped, and prints a log",

@@ -71,7 +71,7 @@ def cli() -> str:
     parts = [
         HEAD,
         "# Command line",
-        "Global options come before the command: `sixfold --data-dir /srv/sixfold status`.",
+        "Global options, except `--version`, may come before or after the command: `sixfold status --data-dir /srv/sixfold`.",
         _options(commandline.root().params),
         f"Exit codes: {(main.main.__doc__ or '').partition('Exit codes: ')[2]}",
     ]
@@ -101,7 +101,7 @@ def _whole(text: str) -> Iterator[str]:
 def _options(parameters: Iterable[Any]) -> str:
     rows = []
     for each in parameters:
-        if each.name == "help":
+        if not each.expose_value:  # --help, and a command's copies of the global options
             continue
         argument = each.param_type_name == "argument"
         name = each.name.upper() if argument else ", ".join((*each.opts, *each.secondary_opts))
@@ -211,7 +211,7 @@ def functions() -> str:
         (
             HEAD,
             "# Installed functions, processes and topics",
-            "These belong to the services that come with Sixfold. `sixfold functions` lists them together with your own.",
+            "These belong to the services that come with Sixfold. `sixfold functions --all` lists them together with your own.",
             "## Functions",
             "Each function has a dead-letter topic, `FUNCTION.dlq`.",
             table(("function", "consumes", "emits"), handlers),

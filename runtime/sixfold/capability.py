@@ -365,7 +365,7 @@ class Catalog:
 
     def function(self, name: str) -> AnyFunction:
         if name not in self.functions:
-            raise unknown("function", name, self.functions, "`sixfold functions` lists all")
+            raise unknown("function", name, self.functions, self.advise_app("`sixfold functions --all` lists all"))
         return self.functions[name]
 
     def topic(self, name: str) -> TopicSpec | None:
@@ -386,13 +386,17 @@ class Catalog:
             if on_topic:
                 types = ", ".join(sorted(cls.__event__.type for cls in on_topic))
                 raise UnknownNameError(f"{name!r} is a topic with several event types; choose one of {types}")
-        raise unknown("event type", name, self.events, "`sixfold event types` lists all")
+        raise unknown("event type", name, self.events, self.advise_app("`sixfold event types` lists all"))
+
+    def advise_app(self, advice: str) -> str:
+        """Returns `advice` for an unknown name. It also mentions `--app` if no function of the user is loaded."""
+        return advice if self.user_functions else f"if it is your own, add --app FILE or set SIXFOLD_APP; {advice}"
 
 
 def unknown(kind: str, name: str, known: Iterable[str], advice: str) -> UnknownNameError:
     """Creates the error "there is no <kind> <name>". It suggests similar names from `known`, and ends with `advice`."""
     names: Sequence[str] = sorted(known)
-    near = difflib.get_close_matches(name, names, n=3, cutoff=0.5) or [each for each in names if name in each][:3]
+    near = difflib.get_close_matches(name, names, n=3, cutoff=0.6) or [each for each in names if name in each][:3]
     guess = f"did you mean {' or '.join(near)}? " if near else ""
     return UnknownNameError(f"there is no {kind} {name!r}; {guess}{advice}")
 

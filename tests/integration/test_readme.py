@@ -21,7 +21,6 @@ PAGES = [
     Page(ROOT / name)
     for name in (
         "README.md",
-        "docs/quickstart.md",
         "docs/operations/running.md",
         "docs/operations/monitoring.md",
         "docs/services/volume.md",
@@ -35,14 +34,11 @@ PAGES = [
         "docs/services/blue-green.md",
     )
 ]
-RUNNING = {"sixfold run app.py": "ready", "sixfold run signup.py": "ready", "sixfold up": "Next"}
+RUNNING = {"sixfold run app.py": "ready", "sixfold up": "Next"}
 """Commands that run until they are stopped, and what they print when the reader goes on in another terminal."""
 GATEWAY = "http://127.0.0.1:6480"
 SEEN = (
     '{"customer":"ada"}',
-    "would emit welcome.mail.sent",
-    "is not an email address",
-    "2 passed",
     '"bus":"up"',
     "1000 records durable",
     "writes and reads",

@@ -9,6 +9,7 @@ import ast
 import asyncio
 import contextlib
 import importlib
+import importlib.machinery
 import importlib.util
 import logging
 import os
@@ -50,6 +51,25 @@ class AppReferenceError(errors.UsageError):
 def is_reference(text: str) -> bool:
     """Whether `text` names user code (`MODULE:ATTRIBUTE` or a `.py` file) instead of an installed function."""
     return ":" in text or text.endswith(".py")
+
+
+def is_module(name: str, known: capability.Catalog | None = None) -> bool:
+    """Whether `name`, such as `shop.app`, names a module. A function or service of `known` has priority.
+
+    Imports nothing, so it runs no user code.
+    """
+    if known is not None and (name in known.services or name in known.functions):
+        return False
+    package, *submodules = name.split(".")
+    if not all(part.isidentifier() for part in (package, *submodules)) or package == "__main__":
+        return False
+    add_path(Path.cwd())
+    spec = importlib.util.find_spec(package)
+    for submodule in submodules:
+        if spec is None or spec.submodule_search_locations is None:
+            return False
+        spec = importlib.machinery.PathFinder.find_spec(submodule, list(spec.submodule_search_locations))
+    return spec is not None and spec.origin is not None  # a mere directory has no origin
 
 
 def functions_in(reference: str) -> tuple[AnyFunction, ...]:
@@ -232,20 +252,6 @@ DATA_DIR = Path(".sixfold")
 BUS_URL = "embedded:"
 
 
-def _add_apps(ctx: typer.Context, apps: list[str] | None) -> list[str] | None:
-    if apps:
-        chosen = settings(ctx)
-        ctx.find_root().obj = replace(chosen, apps=(*chosen.apps, *apps))
-    return apps
-
-
-AppOption = Annotated[
-    list[str] | None,
-    typer.Option("--app", callback=_add_apps, help="Your own functions; same as the global option."),
-]
-"""The option `--app` after the command. Its callback stores the value in the settings, which `known` reads."""
-
-
 def _add_only(ctx: typer.Context, only: str | None) -> str | None:
     if only is not None:
         names = tuple(filter(None, (name.strip() for name in only.split(","))))
@@ -261,7 +267,7 @@ OnlyOption = Annotated[
         "--only", callback=_add_only, metavar="NAME,…", help="Only these capabilities, and those that they need."
     ),
 ]
-"""The option `--only`. Its callback stores the value in the settings, as that of `AppOption` does."""
+"""The option `--only`. Its callback stores the value in the settings, which `known` reads."""
 
 
 @dataclass(frozen=True)
@@ -292,8 +298,11 @@ def resolved(data_dir: Path | None, bus_url: str | None, apps: Sequence[str] = (
 
 def settings(ctx: typer.Context) -> Settings:
     """Returns the global options of the running command, such as --data-dir and --bus."""
-    found = ctx.find_root().obj
-    return found if isinstance(found, Settings) else resolved(None, None)
+    root = ctx.find_root()
+    if not isinstance(root.obj, Settings):
+        data_dir = root.params.get("data_dir")
+        root.obj = resolved(Path(data_dir) if data_dir else None, root.params.get("bus"), root.params.get("app") or ())
+    return root.obj
 
 
 def known(ctx: typer.Context) -> capability.Catalog:

@@ -15,7 +15,7 @@ from rich.table import Table
 
 from sixfold import bus
 from sixfold.bus import reader
-from sixfold.cli import base, output, schema
+from sixfold.cli import base, completion, output, schema
 from sixfold.errors import UsageError
 from sixfold.function import AnyFunction
 from sixfold.worker import dead_letters
@@ -30,13 +30,19 @@ app = typer.Typer(
     no_args_is_help=True,
 )
 
+FunctionArgument = Annotated[
+    str, typer.Argument(help="The function that failed.", autocompletion=completion.complete_function)
+]
+
 
 @app.command("list")
 def list_dead_letters(
     ctx: typer.Context,
-    function: Annotated[str | None, typer.Argument(help="Only this function.", show_default=False)] = None,
+    function: Annotated[
+        str | None,
+        typer.Argument(help="Only this function.", show_default=False, autocompletion=completion.complete_function),
+    ] = None,
     everything: Annotated[bool, typer.Option("--all", help="Include redriven and discarded ones.")] = False,
-    apps: base.AppOption = None,
     as_json: output.JsonOption = False,
 ) -> None:
     """List dead letters, oldest first, with their errors.
@@ -49,9 +55,8 @@ def list_dead_letters(
 @app.command()
 def show(
     ctx: typer.Context,
-    function: Annotated[str, typer.Argument(help="The function that failed.")],
+    function: FunctionArgument,
     offset: Annotated[int, typer.Argument(min=0, help="Its number in `dlq list`.")],
-    apps: base.AppOption = None,
     as_json: output.JsonOption = False,
 ) -> None:
     """Show a dead letter with its event, raw value and stack trace.
@@ -71,14 +76,13 @@ AllOption = Annotated[bool, typer.Option("--all", help="All dead letters that we
 @app.command()
 def redrive(
     ctx: typer.Context,
-    function: Annotated[str, typer.Argument(help="The function that failed.")],
+    function: FunctionArgument,
     numbers: NumbersArgument = None,
     everything: AllOption = False,
     rate: Annotated[float, typer.Option(min=0.1, help="Maximum dead letters per second.")] = dead_letters.RATE_PER_S,
     redrives_max: Annotated[
         int, typer.Option(min=1, help="Skip dead letters that were redriven this often.")
     ] = dead_letters.REDRIVES_MAX,
-    apps: base.AppOption = None,
     as_json: output.JsonOption = False,
 ) -> None:
     """Send dead letters back to the function that failed. Other functions do not get them again.
@@ -104,10 +108,9 @@ def redrive(
 @app.command()
 def drop(
     ctx: typer.Context,
-    function: Annotated[str, typer.Argument(help="The function that failed.")],
+    function: FunctionArgument,
     numbers: NumbersArgument = None,
     everything: AllOption = False,
-    apps: base.AppOption = None,
     as_json: output.JsonOption = False,
 ) -> None:
     """Discard dead letters: they are no longer listed or redriven. Their data stays in the topic.

@@ -325,7 +325,6 @@ def doctor(
         int, typer.Option("--port", min=0, max=65535, help="Port on which you will start the gateway.")
     ] = plan.PORT,
     only: base.OnlyOption = None,
-    apps: base.AppOption = None,
     as_json: output.JsonOption = False,
 ) -> None:
     """Find frequent faults of a set-up, and say how to mend each. Changes nothing, and needs no running system.

@@ -53,7 +53,6 @@ def acl(
         str, typer.Option("--command-config", help="For commands: file with the administrator's credentials.")
     ] = "",
     cluster: Annotated[str, typer.Option("--cluster", help="For strimzi: name of the Kafka resource.")] = "kafka",
-    apps: base.AppOption = None,
     as_json: output.JsonOption = False,
 ) -> None:
     """Print the minimal Kafka ACLs of functions.
@@ -91,7 +90,6 @@ def asyncapi(
         Path | None, typer.Option("--check", help="Compare with this file instead; exit code 1 if it differs.")
     ] = None,
     registry: schema.RegistryOption = None,
-    apps: base.AppOption = None,
 ) -> None:
     """Print the AsyncAPI 3.0 document of the functions of --app, or of all installed functions.
 
@@ -134,6 +132,8 @@ def new(
 ) -> None:
     """Write a function for an existing topic, with an event class made from its Avro schema or its JSON records.
 
+    To create a project, use `sixfold init`.
+
     Example:  sixfold new orders --output app.py
     """
     if file is not None and file.exists():
@@ -154,7 +154,8 @@ async def _source(ctx: typer.Context, topic: str, settings: RegistrySettings) ->
     samples: list[tuple[bytes | None, dict[str, Any]]] = []
     async with base.process(ctx) as process:
         opened = process.require_bus()
-        partitions = await topics.partitions_of(opened, topic)
+        advice = f"`new` writes a function for an existing topic; to create a project, use `sixfold init {topic}`"
+        partitions = await topics.partitions_of(opened, topic, advice=advice)
         async for record in topics.read(opened, partitions, start=bus.EARLIEST, follow=False, count=SAMPLES_MAX):
             if record.value is None:
                 continue

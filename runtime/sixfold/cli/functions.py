@@ -129,11 +129,15 @@ class _Answer(msgspec.Struct):
     functions: list[Running]
 
 
-def functions(ctx: typer.Context, apps: base.AppOption = None, as_json: output.JsonOption = False) -> None:
-    """List the functions of the running system, or all installed ones, with the events that they consume and emit.
+def functions(
+    ctx: typer.Context,
+    everything: Annotated[bool, typer.Option("--all", help="Include the functions of Sixfold's services.")] = False,
+    as_json: output.JsonOption = False,
+) -> None:
+    """List your functions with the events that they consume and emit. If you have none, list those of Sixfold.
 
-    Your own functions come first. Each function that runs on the bus has its status and its lag. Without --app, those
-    of `sixfold run` have only their name.
+    Yours are those of --app or of the running system. Each function that runs on the bus has its status and its lag.
+    Without --app, those of `sixfold run` have only their name.
 
     Example:  sixfold functions --json
     """
@@ -142,9 +146,14 @@ def functions(ctx: typer.Context, apps: base.AppOption = None, as_json: output.J
     running = base.run(_on_bus(ctx)) if system is None else _running(system, base.settings(ctx).data_dir)
     names = {row.name for row in rows}
     others = [each for name, each in sorted(running.items()) if name not in names and each.status != "idle"]
+    own_rows = [row for row in rows if row.own]
+    if not everything and (own_rows or others):
+        rows = own_rows
     told: list[dict[str, Any]] = [{"name": each.name, "own": True, "running": each} for each in others]
     told += [{**msgspec.to_builtins(row), "running": running.get(row.name)} for row in rows]
     output.show(told, as_json=as_json, render=lambda: _declared(others, rows, running))
+    if not as_json and len(rows) < len(names):
+        output.draw(f"--all also lists the {len(names) - len(rows)} functions of Sixfold's services")
 
 
 async def reported(process: Process) -> dict[str, FunctionReport]:

@@ -16,7 +16,7 @@ from rich.text import Text
 
 from sixfold.aws_lambda import LambdaFunction
 from sixfold.aws_lambda.invoke import shown
-from sixfold.cli import base, output, topics
+from sixfold.cli import base, completion, output, topics
 from sixfold.devtools import invoke as local_invoke
 from sixfold.errors import UsageError
 from sixfold.function import AnyFunction
@@ -29,7 +29,14 @@ EVENT_BYTES_MAX = 16 * 1024 * 1024
 
 def invoke(
     ctx: typer.Context,
-    function: Annotated[str, typer.Argument(help="A function's name, MODULE:ATTRIBUTE, or FILE.py:ATTRIBUTE.")],
+    function: Annotated[
+        str,
+        typer.Argument(
+            help="A function's name, MODULE:ATTRIBUTE, or FILE.py:ATTRIBUTE.",
+            autocompletion=completion.complete_function,
+        ),
+    ],
+    data: Annotated[str | None, typer.Option("--data", help="The event's fields as one JSON object.")] = None,
     event: Annotated[
         str | None,
         typer.Option("--event", help="File with the event's fields or a CloudEvent in JSON, or - for stdin."),
@@ -45,28 +52,30 @@ def invoke(
         str | None, typer.Option("--type", help="Type of the event, if the function consumes several.")
     ] = None,
     emit: Annotated[bool, typer.Option("--emit", help="Publish the emitted events.")] = False,
-    apps: base.AppOption = None,
     as_json: output.JsonOption = False,
 ) -> None:
     """Call a function with an event or a record of the log. Print its result and the events it would emit.
 
     Exit code 1 if it fails. A batch function gets all records of --count in one call.
 
+    Example:  sixfold invoke app.py:check_limit --data '{"customer": "ada", "amount_cents": 40000}'
+
     Example:  sixfold event sample git.pushed | sixfold invoke pipeline.source --event -
 
     Example:  sixfold invoke pipeline.source --from git.pushed:0:17 --count 3
     """
-    if (event is None) == (position is None):
-        output.fail(
-            UsageError("nothing to call the function with; give either --event FILE or --from TOPIC:PARTITION:OFFSET")
+    sources = [source for source in (data, event, position) if source is not None]
+    if len(sources) != 1:
+        raise UsageError(
+            f"expected one of --data JSON, --event FILE and --from TOPIC:PARTITION:OFFSET, found {len(sources)}"
         )
     if position is None and count is not None:
-        output.fail(UsageError("--count needs --from, because a file contains one event"))
+        output.fail(UsageError("--count needs --from, because --data and --event give one event"))
     logs.to_terminal(everything=False)  # shows what the handler logs
     if position is not None:
         found = base.run(_invoke_from(ctx, function, position, count or 1, emit=emit))
     else:
-        found = [base.run(_invoke(ctx, function, event or "-", event_type, emit=emit))]
+        found = [base.run(_invoke(ctx, function, data, event or "-", event_type, emit=emit))]
     output.show(
         found[0] if count is None else found,
         as_json=as_json,
@@ -77,10 +86,10 @@ def invoke(
 
 
 async def _invoke(
-    ctx: typer.Context, name: str, event: str, event_type: str | None, *, emit: bool
+    ctx: typer.Context, name: str, text: str | None, file: str, event_type: str | None, *, emit: bool
 ) -> local_invoke.Invocation:
     function = function_of(ctx, name)
-    data = _read(event)
+    data = _read(file) if text is None else text.encode(errors="surrogateescape")
     async with _process(ctx, emit=emit) as process:
         if emit:
             await runner.create_topics(process.require_bus(), [function], base.known(ctx).topic_settings.values())
@@ -105,9 +114,9 @@ async def _invoke_from(
 def function_of(ctx: typer.Context, name: str) -> AnyFunction:
     """Returns the function that `name` refers to. Raises UsageError.
 
-    `name` is the name of an installed function, or a reference to user code such as `app.py` or `module:attribute`.
+    `name` is the name of an installed function, or a reference to user code such as `app.py` or `shop.app`.
     """
-    if not base.is_reference(name):
+    if not base.is_reference(name) and not base.is_module(name, base.known(ctx)):
         return base.known(ctx).function(name)
     found = base.functions_in(name)
     if not found:

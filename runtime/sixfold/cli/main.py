@@ -20,6 +20,7 @@ import typer.core
 import typer.main
 
 from sixfold import errors, extras
+from sixfold.cli import completion
 
 # A command group that imports each command only when it is called, so that `sixfold --help` is fast.
 
@@ -58,15 +59,20 @@ class LazyGroup(typer.core.TyperGroup):
         if self._summarising:
             note = "" if extras.is_installed(verb.extra) else f" (needs the extra `{verb.extra}`)"
             return typer.core.TyperCommand(name=cmd_name, help=verb.summary + note, rich_help_panel=verb.panel)
-        return load(cmd_name, verb)
+        return _add_global_options(load(cmd_name, verb), self.params)
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         with self._summaries():
             super().format_help(ctx, formatter)
 
+    def shell_complete(self, ctx: Any, incomplete: str) -> Any:
+        with self._summaries():
+            return super().shell_complete(ctx, incomplete)
+
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         if (verb := self.verb(args[0])) is not None:
-            return args[0], load(args[0], verb, args[1:], has_apps=bool(ctx.params.get("app"))), args[1:]
+            command = load(args[0], verb, args[1:], has_apps=bool(ctx.params.get("app")))
+            return args[0], _add_global_options(command, self.params), args[1:]
         names: dict[str, Any] = dict.fromkeys(self.verbs())  # the names are sufficient for "did you mean"
         self.commands = names
         return super().resolve_command(ctx, args)
@@ -78,6 +84,44 @@ class LazyGroup(typer.core.TyperGroup):
             yield
         finally:
             self._summarising = False
+
+
+_GLOBAL_OPTIONS = ("data_dir", "bus", "app")
+"""The parameters of `root` that may also follow a command. `base.settings` reads their values."""
+_COPY_PREFIX = "global_"
+"""Distinguishes the name of a global option's copy from the names of a command's own parameters."""
+
+
+def _add_global_options(command: Any, root_parameters: Sequence[Any]) -> Any:
+    """Adds a copy of each global option to `command` and to all of its subcommands. Returns `command`."""
+    own_options = {name for parameter in command.params for name in parameter.opts}
+    for parameter in root_parameters:
+        if parameter.name in _GLOBAL_OPTIONS and own_options.isdisjoint(parameter.opts):
+            option = copy.copy(parameter)
+            option.name = _COPY_PREFIX + parameter.name
+            option.envvar = None  # the root has read it
+            option.expose_value = False
+            option.is_eager = True  # the callbacks of other options may read the settings
+            option.callback = _on_global_option
+            option.rich_help_panel = "Global options"
+            command.params.append(option)
+    for subcommand in getattr(command, "commands", {}).values():
+        _add_global_options(subcommand, root_parameters)
+    return command
+
+
+def _on_global_option(ctx: Any, option: Any, value: Any) -> None:
+    """Stores the value of a global option that follows a command as if it had preceded the command."""
+    if value is None or value == ():
+        return
+    root_context = ctx.find_root()
+    name = option.name.removeprefix(_COPY_PREFIX)
+    command_line = ctx.get_parameter_source(option.name)
+    if option.multiple and root_context.get_parameter_source(name) is command_line:
+        value = (*root_context.params[name], *value)
+    root_context.params[name] = value
+    root_context.set_parameter_source(name, command_line)
+    root_context.obj = None  # a group's callback may have read the settings already
 
 
 def _import_structlog() -> None:
@@ -138,8 +182,13 @@ _SERVING = ("up", "run")
 _SYSTEM = "The system"
 _EVENTS = "Events and functions"
 _CAPABILITIES = "Capabilities"
+_FIRST_STEPS = "First steps"
 
 VERBS = {
+    "init": Verb("sixfold.cli.init:init", "Create a project with an application and its tests.", _FIRST_STEPS),
+    "help": Verb("sixfold.cli.about:show_help", "Show the help of a command.", _FIRST_STEPS),
+    "version": Verb("sixfold.cli.about:show_version", "Print the version.", _FIRST_STEPS),
+    "completion": Verb("sixfold.cli.completion:completion", "Print the completion script of a shell.", _FIRST_STEPS),
     "up": Verb("sixfold.cli.system:up", "Start the whole system.", _SYSTEM, extra="gateway"),
     "status": Verb("sixfold.cli.system:status", "Show the processes of the running system.", _SYSTEM),
     "logs": Verb("sixfold.cli.logs:logs", "Show what processes and functions logged.", _SYSTEM),
@@ -190,25 +239,25 @@ app = typer.Typer(
     name="sixfold",
     cls=Root,
     help="An event-driven function framework on Kafka, and a small cloud written as its functions.",
-    epilog="First steps:  sixfold up   then, in another terminal:  sixfold status, sixfold functions",
+    epilog="Create a project with `sixfold init shop`, or start all services with `sixfold up`.",
     rich_markup_mode="rich",
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     add_completion=False,
 )
+completion.register_shells()
 
 
-def _version(asked: bool) -> None:
-    if asked:
-        import importlib.metadata  # slow
+def _version(ctx: typer.Context, asked: bool) -> None:
+    if asked and not ctx.resilient_parsing:
+        from sixfold.cli import about  # slow
 
-        typer.echo(f"sixfold {importlib.metadata.version('sixfold')}")
+        about.show_version()
         raise typer.Exit
 
 
 @app.callback()
 def root(
-    ctx: typer.Context,
     data_dir: Annotated[
         Path | None,
         typer.Option(
@@ -226,16 +275,15 @@ def root(
     ] = None,
     app: Annotated[
         list[str] | None,
-        typer.Option("--app", envvar="SIXFOLD_APP", help="Your own functions: MODULE:ATTRIBUTE or a file. Repeatable."),
+        typer.Option(
+            "--app", envvar="SIXFOLD_APP", help="Your own functions: a file, MODULE or MODULE:ATTRIBUTE. Repeatable."
+        ),
     ] = None,
     version: Annotated[
         bool, typer.Option("--version", callback=_version, is_eager=True, help="Print the version and exit.")
     ] = False,
 ) -> None:
     """An event-driven function framework on Kafka, and a small cloud written as its functions."""
-    from sixfold.cli import base
-
-    ctx.obj = base.resolved(data_dir, bus, app or ())
 
 
 def main(arguments: list[str] | None = None) -> Any:
@@ -310,8 +358,7 @@ def _write_traceback(error: Exception, words: list[str]) -> str:
     from sixfold.cli import base
 
     text = "".join(traceback.format_exception(error))
-    given = typer.main.get_command(app).make_context("sixfold", list(words), resilient_parsing=True).params["data_dir"]
-    folder = Path(given or base.DATA_DIR) / "logs"
+    folder = Path(_find_data_dir(words) or base.DATA_DIR) / "logs"
     with contextlib.suppress(OSError):
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         path = folder / "command-line.log"
@@ -321,6 +368,16 @@ def _write_traceback(error: Exception, words: list[str]) -> str:
         return f"Traceback: {path}"
     sys.stderr.write(text)
     return "The traceback is printed above"
+
+
+def _find_data_dir(words: list[str]) -> str | None:
+    """Returns the data directory that the arguments or the environment name. Loads no command, as that may fail."""
+    group = typer.main.get_command(app)
+    context = group.make_context(
+        "sixfold", list(words), resilient_parsing=True, allow_interspersed_args=True, ignore_unknown_options=True
+    )
+    data_dir: str | None = context.params["data_dir"]
+    return data_dir
 
 
 # Standard output and error.

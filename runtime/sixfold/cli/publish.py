@@ -29,7 +29,7 @@ from rich.table import Table
 
 from sixfold import bus, capability, encryption, publisher
 from sixfold import clock as clocks
-from sixfold.cli import base, output, schema
+from sixfold.cli import base, completion, output, schema
 from sixfold.errors import SixfoldError, UsageError
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
@@ -122,7 +122,11 @@ def publish(
     ctx: typer.Context,
     event_type: Annotated[
         str | None,
-        typer.Argument(metavar="[TYPE]", help="An event type, for example git.pushed; see `sixfold event types`."),
+        typer.Argument(
+            metavar="[TYPE]",
+            help="An event type, for example git.pushed; see `sixfold event types`.",
+            autocompletion=completion.complete_event_type,
+        ),
     ] = None,
     data: Annotated[str | None, typer.Option("--data", help="The event's fields as one JSON object.")] = None,
     file: Annotated[
@@ -139,7 +143,6 @@ def publish(
     header: Annotated[
         list[str] | None, typer.Option("--header", metavar="NAME=VALUE", help="Add a header. Can be repeated.")
     ] = None,
-    apps: base.AppOption = None,
     as_json: output.JsonOption = False,
 ) -> None:
     """Publish events of one type, or raw records.
@@ -439,7 +442,7 @@ app = typer.Typer(
 
 
 @app.command()
-def types(ctx: typer.Context, apps: base.AppOption = None, as_json: output.JsonOption = False) -> None:
+def types(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
     """List all event types with their topics and fields, those of your own functions first.
 
     Example:  sixfold event types --json
@@ -453,8 +456,10 @@ def types(ctx: typer.Context, apps: base.AppOption = None, as_json: output.JsonO
 @app.command("sample")
 def show_sample(
     ctx: typer.Context,
-    event_type: Annotated[str, typer.Argument(metavar="TYPE", help="For example git.pushed.")],
-    apps: base.AppOption = None,
+    event_type: Annotated[
+        str,
+        typer.Argument(metavar="TYPE", help="For example git.pushed.", autocompletion=completion.complete_event_type),
+    ],
     as_json: output.JsonOption = False,
 ) -> None:
     """Print a sample event as JSON, as input for `publish` or `invoke`.

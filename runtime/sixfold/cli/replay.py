@@ -18,7 +18,7 @@ from rich.text import Text
 
 from sixfold import bus, capability, encryption
 from sixfold import clock as clocks
-from sixfold.cli import base, invoke, output, topics
+from sixfold.cli import base, completion, invoke, output, topics
 from sixfold.devtools import recording
 from sixfold.devtools import replay as local_replay
 from sixfold.devtools.replay import Difference
@@ -36,7 +36,11 @@ def record(
     ctx: typer.Context,
     name: Annotated[
         str | None,
-        typer.Argument(help="A function's name, MODULE:ATTRIBUTE, or FILE.py:ATTRIBUTE.", show_default=False),
+        typer.Argument(
+            help="A function's name, MODULE:ATTRIBUTE, or FILE.py:ATTRIBUTE.",
+            autocompletion=completion.complete_function,
+            show_default=False,
+        ),
     ] = None,
     out: Annotated[Path, typer.Option("--out", help="Output file; it must not exist.")] = Path("capture.ndjson"),
     topic: Annotated[str | None, typer.Option("--topic", help="Record this topic instead of a function.")] = None,
@@ -49,7 +53,6 @@ def record(
     count: Annotated[
         int, typer.Option("--count", min=1, max=recording.RECORDS_MAX, help="Maximum number of records.")
     ] = COUNT,
-    apps: base.AppOption = None,
     as_json: output.JsonOption = False,
 ) -> None:
     """Write a function's inputs, outputs and table rows to a file for `sixfold replay`.
@@ -125,12 +128,17 @@ SHOWN_MAX = 50
 def replay(
     ctx: typer.Context,
     file: Annotated[Path, typer.Argument(help="A file written by `sixfold record`.")],
-    name: Annotated[str, typer.Argument(help="A function's name, MODULE:ATTRIBUTE, or FILE.py:ATTRIBUTE.")],
+    name: Annotated[
+        str,
+        typer.Argument(
+            help="A function's name, MODULE:ATTRIBUTE, or FILE.py:ATTRIBUTE.",
+            autocompletion=completion.complete_function,
+        ),
+    ],
     expect: Annotated[
         Path | None, typer.Option("--expect", help="Compare with this file instead of the recorded outputs.")
     ] = None,
     update: Annotated[bool, typer.Option("--update", help="Write the new outputs to the file of --expect.")] = False,
-    apps: base.AppOption = None,
     as_json: output.JsonOption = False,
 ) -> None:
     """Run a function against recorded events and compare outputs, rows and timers.
@@ -224,7 +232,6 @@ def shadow(
         str | None,
         typer.Option("--id", help="Suffix of its consumer group NAME.shadow.ID.", show_default="the current time"),
     ] = None,
-    apps: base.AppOption = None,
     as_json: output.JsonOption = False,
 ) -> None:
     """Run a new version of a function on live traffic and report where its outputs would differ.
@@ -233,7 +240,7 @@ def shadow(
 
     Example:  sixfold shadow examples/01-minimal/orders.py:accept --against accept --count 1000
     """
-    if not base.is_reference(new):
+    if not base.is_reference(new) and not base.is_module(new, base.known(ctx)):
         output.fail(UsageError(f"{new} is not a new version; expected FILE.py:FUNCTION or MODULE:FUNCTION"))
     if identifier is not None and not IDENTIFIER.fullmatch(identifier):
         output.fail(UsageError(f"--id {identifier!r}: expected up to 64 letters, digits, - and _"))
@@ -272,7 +279,7 @@ async def _shadow(
     async with base.process(ctx) as opened:
         if against not in known.functions and not await opened.require_bus().committed(against):
             raise capability.unknown(
-                "function", against, known.functions, "start it first (`sixfold functions` lists all)"
+                "function", against, known.functions, "start it first (`sixfold functions --all` lists all)"
             )
         process = Process(name="shadow", data_dir=opened.data_dir, registry=registry, bus=opened.bus)
         name = identifier or suffix(clocks.SystemClock())

@@ -47,7 +47,7 @@ def roots_of(names: Iterable[str]) -> list[Path]:
     """
     found: dict[Path, None] = {}
     for name in names:
-        if not base.is_reference(name):
+        if not base.is_reference(name) and not base.is_module(name):
             raise UsageError(
                 f"--reload watches your own code, but {name} is installed; name FILE.py or MODULE:ATTRIBUTE"
             )
@@ -212,13 +212,11 @@ def run(
     names: Annotated[
         list[str] | None,
         typer.Argument(
-            help="Functions, one service with its options, MODULE:ATTRIBUTE, or a file.", show_default="those of --app"
+            help="Functions, one service with its options, a file, MODULE or MODULE:ATTRIBUTE.",
+            show_default="those of --app",
         ),
     ] = None,
     every: Annotated[bool, typer.Option("--all", help="All functions of all capabilities and of --app.")] = False,
-    bus: Annotated[
-        str | None, typer.Option("--bus", help="embedded: or kafka://HOST:PORT; same as the global option.")
-    ] = None,
     handler: Annotated[
         str | None,
         typer.Option("--lambda", help="An AWS Lambda handler(event, context), unchanged: path/to/app.py:handler."),
@@ -278,7 +276,9 @@ def run(
         raise _usage(
             "--lambda runs one process; omit --workers and --member-prefix, and start the command several times"
         )
-    wanted = wanted or ([] if every or handler else list(base.settings(ctx).apps))
+    runs_apps = not (wanted or every or handler)
+    if runs_apps:
+        wanted = list(base.settings(ctx).apps)
     detached = _detach(base.settings(ctx).data_dir) if detach else None  # before the user's code may start threads
     if reload:
         roots = roots_of([*wanted, *([handler] if handler else [])])
@@ -286,8 +286,8 @@ def run(
         raise typer.Exit(base.run(run_reloading([sys.executable, "-m", "sixfold", *words], roots)))
     chosen = base.settings(ctx)
     known = base.known(ctx)
-    bus_url = bus or chosen.bus_url
-    found = [name for name in wanted if name in _services(known)]
+    bus_url = chosen.bus_url
+    found = [] if runs_apps else [name for name in wanted if name in _services(known)]
     if found:
         if len(wanted) > 1 or every or workers or member_prefix or detach:
             raise _usage(f"{found[0]} is a service and must run alone; start the others separately")
@@ -298,7 +298,10 @@ def run(
     without = options.pop(plan.WITHOUT, "") if every else ""
     if options:
         raise _usage(f"unknown option --{next(iter(options))}; only services have their own options")
-    functions = _functions(wanted, known, every=every, without=without) if wanted or every or handler is None else ()
+    references = [name for name in wanted if runs_apps or base.is_reference(name) or base.is_module(name, known)]
+    functions: tuple[AnyFunction, ...] = ()
+    if wanted or every or handler is None:
+        functions = _functions(wanted, known, every=every, without=without, references=references)
     if handler is not None:
         if not topic:
             raise _usage("--lambda needs --topic, the topic to consume")
@@ -318,8 +321,8 @@ def run(
     supervised = entrypoint.VARIABLE in os.environ
     apart = plan.apart(each for each in functions if not _is_installed(each))
     if not supervised and handler is None and (apart or workers or member_prefix or detach):
-        references = dict.fromkeys([*chosen.apps, *(each for each in wanted if base.is_reference(each))])
-        settings = plan.Settings(data_dir=chosen.data_dir, bus_url=bus_url, apps=tuple(references), only=chosen.only)
+        apps = tuple(dict.fromkeys([*chosen.apps, *references]))
+        settings = plan.Settings(data_dir=chosen.data_dir, bus_url=bus_url, apps=apps, only=chosen.only)
         commands = {plan.FUNCTIONS: plan.run_command(settings, "--all")} if every else {}
         names = apart if every else plan.apart(functions)
         commands |= {name: plan.run_command(settings, name) for name in names}
@@ -424,8 +427,9 @@ def _service(
 
 
 def _functions(
-    wanted: Sequence[str], known: capability.Catalog, *, every: bool, without: str = ""
+    wanted: Sequence[str], known: capability.Catalog, *, every: bool, without: str = "", references: Sequence[str] = ()
 ) -> tuple[AnyFunction, ...]:
+    """Returns the functions to run. `references` lists the names in `wanted` that name user code, not a function."""
     if every:
         if wanted:
             raise _usage("--all runs all functions; omit the names")
@@ -434,7 +438,7 @@ def _functions(
         raise _usage("nothing to run; name functions (`sixfold functions` lists them), a service, or your own file")
     found: dict[str, AnyFunction] = {}
     for name in wanted:
-        chosen = base.functions_in(name) if base.is_reference(name) else (_named(name, known),)
+        chosen = base.functions_in(name) if name in references else (_named(name, known),)
         for function in chosen:
             if found.setdefault(function.name, function) is not function:
                 raise _usage(f"two functions are named {function.name!r}; rename one with name=")
@@ -451,7 +455,7 @@ def _named(name: str, known: capability.Catalog) -> AnyFunction:
         "function or service",
         name,
         [*known.functions, *_services(known)],
-        "`sixfold functions` lists functions; your own are named MODULE:ATTRIBUTE or path/to/file.py",
+        "`sixfold functions --all` lists functions; name your own by their file or module, or add --app",
     )
 
 

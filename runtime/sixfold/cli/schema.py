@@ -141,7 +141,6 @@ def diff(
     ] = None,
     folder: FolderOption = None,
     registry: RegistryOption = None,
-    apps: base.AppOption = None,
     as_json: output.JsonOption = False,
 ) -> None:
     """Show the changes between two schemas and their compatibility. Exit code 1 if it violates --level.
@@ -274,7 +273,6 @@ def register(
     ] = None,
     folder: FolderOption = None,
     registry: RegistryOption = None,
-    apps: base.AppOption = None,
     as_json: output.JsonOption = False,
 ) -> None:
     """Register all frozen versions in order. If one is incompatible, nothing is registered; exit code 1.
@@ -302,7 +300,9 @@ async def _register(
     known = {cls.__event__.type: cls for cls in classes}
     for name in types:
         if name not in known:
-            raise capability.unknown("event type", name, known, "`sixfold event types` lists all")
+            raise capability.unknown(
+                "event type", name, known, base.known(ctx).advise_app("`sixfold event types` lists all")
+            )
     schemas = registration.frozen(where, [known[name] for name in types] if types else classes)
     if not schemas:
         raise errors.UsageError("no frozen schemas to register; run `sixfold schema freeze` first")
@@ -343,7 +343,6 @@ app = typer.Typer(
 def check(
     ctx: typer.Context,
     folder: FolderOption = None,
-    apps: base.AppOption = None,
     as_json: output.JsonOption = False,
 ) -> None:
     """Check that all event types are frozen, unchanged and compatible with all versions.
@@ -373,7 +372,6 @@ def check(
 def freeze(
     ctx: typer.Context,
     folder: FolderOption = None,
-    apps: base.AppOption = None,
     as_json: output.JsonOption = False,
 ) -> None:
     """Write the schemas of all versions that are not frozen yet. Existing files are not changed.

@@ -23,7 +23,8 @@ from rich.table import Table
 from sixfold import capability, extras
 from sixfold import clock as clocks
 from sixfold.cli import base, output
-from sixfold.files import credentials, zones
+from sixfold.errors import UsageError
+from sixfold.files import credentials, system_file, zones
 from sixfold.supervisor import control, entrypoint, formats, function_processes, plan, spawn, supervisor
 from sixfold.supervisor.control import SystemStatus
 from sixfold.telemetry import logs
@@ -43,14 +44,19 @@ Names = Annotated[list[str], typer.Argument(help="Names of processes, or their b
 def status(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
     """Show all processes of the running system, and all running or unhealthy functions.
 
+    Also shows the processes of `sixfold run --detach`.
+
     Example:  sixfold status --json
     """
-    found, functions = base.run(_status(ctx))
+    detached = function_processes.read_detached_status(base.settings(ctx).data_dir)
+    found, functions = base.run(_status(ctx, detached))
     if as_json:
         output.line({**msgspec.structs.asdict(found), "functions": functions})
         return
     output.draw(table_of(found))
-    if functions is None:
+    if detached is not None and found.pid == detached.pid:
+        output.draw("started by `sixfold run --detach`; `sixfold top` shows rates and lags, `sixfold down` stops them")
+    elif functions is None:
         output.draw("function status unavailable: gateway not responding")
     elif shown := [each for each in functions if each.status != "idle"]:
         from sixfold.cli import functions as function_commands
@@ -58,12 +64,21 @@ def status(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
         output.draw(function_commands.table_of(shown))
 
 
-async def _status(ctx: typer.Context) -> tuple[SystemStatus, list[FunctionStatus] | None]:
+async def _status(
+    ctx: typer.Context, detached: SystemStatus | None
+) -> tuple[SystemStatus, list[FunctionStatus] | None]:
     """Returns the supervisor's status of the processes and the gateway's status of the functions.
 
-    The second value is None if the gateway does not respond.
+    The first value includes the processes of `detached`. The second is None if no gateway responds.
     """
-    found = await control.ask(base.settings(ctx).data_dir, "status", timeout_s=10.0)
+    try:
+        found = await control.ask(base.settings(ctx).data_dir, "status", timeout_s=10.0)
+    except control.NoSystemError:
+        if detached is None:
+            raise
+        return detached, None
+    if detached is not None:
+        found = msgspec.structs.replace(found, processes=(*found.processes, *detached.processes))
     from sixfold.cli import functions
 
     try:
@@ -116,7 +131,13 @@ async def _down(ctx: typer.Context) -> None:
 
 
 def _ask(ctx: typer.Context, action: control.Action, names: list[str], *, as_json: bool) -> None:
-    states = base.run(control.request(base.settings(ctx).data_dir, action, names))
+    data_dir = base.settings(ctx).data_dir
+    if system_file.running(data_dir) is None and function_processes.read_detached_status(data_dir) is not None:
+        raise UsageError(
+            f"`sixfold {action}` controls the processes of `sixfold up`, but those on {data_dir} belong to `sixfold run "
+            "--detach`; repeat that command to restart them, or stop them with `sixfold down`"
+        )
+    states = base.run(control.request(data_dir, action, names))
     output.show(states, as_json=as_json, render=lambda: _states(states))
 
 
@@ -215,9 +236,6 @@ _HEAD = b"what `sixfold up --detach` says:\n"
 
 def up(
     ctx: typer.Context,
-    bus: Annotated[
-        str | None, typer.Option("--bus", help="embedded: or kafka://HOST:PORT; same as the global option.")
-    ] = None,
     port: Annotated[
         int, typer.Option("--port", min=0, max=65535, help="Port of the gateway; 0 for any free port.")
     ] = plan.PORT,
@@ -234,7 +252,6 @@ def up(
         list[str] | None, typer.Option("--without", help="Do not start this process, service or function. Repeatable.")
     ] = None,
     only: base.OnlyOption = None,
-    apps: base.AppOption = None,
     detach: Annotated[
         bool, typer.Option("--detach", help="Return when the system is running; stop it with `down`.")
     ] = False,
@@ -248,7 +265,7 @@ def up(
     chosen = base.settings(ctx)
     settings = plan.Settings(
         data_dir=chosen.data_dir,
-        bus_url=bus or chosen.bus_url,
+        bus_url=chosen.bus_url,
         host=host,
         port=port,
         gateways=gateways,

@@ -16,9 +16,10 @@ from rich.markup import escape
 from rich.table import Table
 
 from sixfold import bus, capability
+from sixfold import clock as clocks
 from sixfold import topics as required
 from sixfold.bus import reader
-from sixfold.cli import base, functions, output
+from sixfold.cli import base, completion, functions, output
 from sixfold.errors import SixfoldError, UsageError
 from sixfold.function import DERIVED
 from sixfold.topics import Plan, Step
@@ -54,11 +55,13 @@ def moment_of(text: str) -> datetime.datetime:
     return moment if moment.tzinfo else moment.astimezone()
 
 
-async def partitions_of(opened: bus.Bus, topic: str) -> list[bus.TopicPartition]:
-    """The partitions of `topic`. Raises UnknownNameError with similar names if it does not exist."""
+async def partitions_of(
+    opened: bus.Bus, topic: str, *, advice: str = "`sixfold topics` lists all"
+) -> list[bus.TopicPartition]:
+    """The partitions of `topic`. Raises UnknownNameError with similar names and `advice` if it does not exist."""
     topics = await opened.topics()
     if topic not in topics:
-        raise capability.unknown("topic", topic, topics, "`sixfold topics` lists all")
+        raise capability.unknown("topic", topic, topics, advice)
     return [bus.TopicPartition(topic, number) for number in range(topics[topic].partitions)]
 
 
@@ -153,7 +156,7 @@ _TOPICS_AT_ONCE = 32
 
 
 @app.callback()
-def topics(ctx: typer.Context, apps: base.AppOption = None, as_json: output.JsonOption = False) -> None:
+def topics(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
     """List topics; compare them with their declared settings and apply these.
 
     Example:  sixfold topics --json
@@ -163,7 +166,7 @@ def topics(ctx: typer.Context, apps: base.AppOption = None, as_json: output.Json
 
 
 @app.command("list")
-def list_topics(ctx: typer.Context, apps: base.AppOption = None, as_json: output.JsonOption = False) -> None:
+def list_topics(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
     """List all topics with their number of records and the lag of each function.
 
     Example:  sixfold topics list --json
@@ -268,7 +271,6 @@ def plan(
     ctx: typer.Context,
     allow_partitions: AllowOption = False,
     everything: AllOption = False,
-    apps: base.AppOption = None,
     as_json: output.JsonOption = False,
 ) -> None:
     """Show which topics are missing, and how existing ones differ from their declarations. Exit code 1 on a conflict.
@@ -286,7 +288,6 @@ def apply(
     ctx: typer.Context,
     allow_partitions: AllowOption = False,
     everything: AllOption = False,
-    apps: base.AppOption = None,
     as_json: output.JsonOption = False,
 ) -> None:
     """Execute the changes that `plan` shows. Conflicts are not changed and give exit code 1.
@@ -379,21 +380,28 @@ def _words(step: Step) -> str:
 
 # `sixfold tail`: prints the decoded events of a topic.
 
+_TOPIC_POLL_S = 0.25
+
 
 def tail(
     ctx: typer.Context,
-    topic: Annotated[str, typer.Argument(help="Name of a topic, or of an event type; see `sixfold topics`.")],
+    topic: Annotated[
+        str,
+        typer.Argument(
+            help="Name of a topic, or of an event type; see `sixfold topics`.", autocompletion=completion.complete_topic
+        ),
+    ],
     start: Annotated[
         str, typer.Option("--from", help="earliest, latest, a time (RFC 3339), or Unix milliseconds.")
     ] = "earliest",
     count: Annotated[int | None, typer.Option("--count", min=1, help="Stop after this many records.")] = None,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Wait for new records; stop with Ctrl-C.")] = False,
-    apps: base.AppOption = None,
     as_json: output.JsonOption = False,
 ) -> None:
     """Print the events of a topic up to its current end, oldest first within each partition.
 
-    With --json, each event is a CloudEvent on one line. Records that cannot be decoded are shown raw.
+    With --json, each event is a CloudEvent on one line. Records that cannot be decoded are shown raw. With --follow,
+    waits for a declared topic that does not exist yet.
 
     Example:  sixfold tail git.pushed --from latest --follow
     """
@@ -406,8 +414,18 @@ async def _tail(ctx: typer.Context, topic: str, start: str, count: int | None, *
     begin = start_of(start)
     async with base.process(ctx) as process:
         opened = process.require_bus()
-        if topic not in await opened.topics() and topic in (events := base.known(ctx).events):
-            topic = events[topic].__event__.topic
+        existing = await opened.topics()
+        if topic not in existing:
+            topic = _resolve_topic(base.known(ctx), topic, existing)
+        if topic not in existing:
+            if not follow:
+                raise UsageError(
+                    f"the topic {topic!r} is declared, but does not exist yet; wait for it with --follow, or create it "
+                    "with `sixfold run` or `sixfold topics apply`"
+                )
+            await _wait_for_topic(opened, topic, process.clock)
+            if begin == bus.LATEST:
+                begin = bus.EARLIEST  # all of its records are newer than this command
         partitions = await partitions_of(opened, topic)
         async for record in read(opened, partitions, start=begin, follow=follow, count=count):
             await schema.prepare(process, record)
@@ -415,3 +433,21 @@ async def _tail(ctx: typer.Context, topic: str, start: str, count: int | None, *
                 output.line(output.as_json(record, process.registry))
             else:
                 output.console.print(output.as_text(record, process.registry), soft_wrap=True)
+
+
+def _resolve_topic(known: capability.Catalog, name: str, existing: Mapping[str, bus.TopicSpec]) -> str:
+    """Returns the topic of the event type `name`, or `name` if it is a declared topic. Raises UnknownNameError."""
+    if name in known.events:
+        return known.events[name].__event__.topic
+    if known.topic(name) is not None:
+        return name
+    own_topics = required.required_topics(known.user_functions, known.topic_settings, existing)
+    advice = known.advise_app("`sixfold topics` lists all")
+    raise capability.unknown("topic", name, {*existing, *own_topics}, advice)
+
+
+async def _wait_for_topic(opened: bus.Bus, topic: str, clock: clocks.Clock) -> None:
+    message = f"waiting for the topic {topic}, which does not exist yet; `sixfold run` creates it"
+    output.errors.print(message, markup=False, highlight=False, soft_wrap=True)
+    while topic not in await opened.topics():
+        await clock.sleep(_TOPIC_POLL_S)

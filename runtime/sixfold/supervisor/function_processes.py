@@ -17,6 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import structlog
 
 from sixfold import bus
@@ -28,6 +29,33 @@ from sixfold.telemetry import logs
 
 DETACHED = "run"
 """Name of the lock and the log of functions in the background."""
+_STATUS_FILE = f"{DETACHED}.json"
+"""The status of the processes in the background. It is valid only while their lock is held."""
+
+
+def read_detached_status(data_dir: Path) -> control.SystemStatus | None:
+    """Returns the status of the processes that `sixfold run --detach` started on `data_dir`; None if none runs."""
+    directory = data_dir / control.FOLDER
+    try:
+        status = msgspec.json.decode((directory / _STATUS_FILE).read_bytes(), type=control.SystemStatus)
+        with (directory / f"{DETACHED}.lock").open("rb") as lock:
+            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return status
+    except (FileNotFoundError, NotADirectoryError, msgspec.DecodeError):
+        return None
+    return None  # the file is from a process that was killed
+
+
+def _write_detached_status(data_dir: Path, bus_url: str, children: Sequence[Child]) -> None:
+    processes = tuple(child.status() for child in children)
+    status = control.SystemStatus(
+        pid=os.getpid(), bus_url=bus_url, gateway_url="", data_dir=str(data_dir), processes=processes
+    )
+    path = data_dir / control.FOLDER / _STATUS_FILE
+    temporary = path.with_suffix(".tmp")
+    temporary.write_bytes(msgspec.json.encode(status))
+    temporary.replace(path)
 
 
 async def stop_detached(data_dir: Path) -> bool:
@@ -108,6 +136,7 @@ async def run_processes(
         if detached:
             await stop_detached(data_dir)
             await stack.enter_async_context(entrypoint.locked(data_dir, DETACHED, clocks.SystemClock(), wait_s=0.0))
+            stack.callback((data_dir / control.FOLDER / _STATUS_FILE).unlink, missing_ok=True)
         named: dict[str, Sequence[str]] = {}
         for function, command in commands.items():
             if workers or member_prefix:
@@ -120,6 +149,12 @@ async def run_processes(
         log = data_dir / logs.FOLDER / f"{next(iter(named))}.{spawn.FORKSERVER}.log"
         spawner = spawn.ForkSpawner(os.environ, log, modules=bus.modules_of(bus_url))
         await stack.enter_async_context(spawner)
+
+        def on_change(child: Child) -> None:
+            _log_state(child)
+            if detached:
+                _write_detached_status(data_dir, bus_url, children)
+
         children = [
             Child(
                 ProcessSpec(name=name, command=tuple(command)),
@@ -128,7 +163,7 @@ async def run_processes(
                 rng=random.Random(),  # noqa: S311 (spreads restarts, guards nothing)
                 environment={**os.environ, entrypoint.MEMBER_VARIABLE: name},
                 spawner=spawner,
-                changed=_log_state,
+                changed=on_change,
             )
             for name, command in named.items()
         ]

@@ -15,8 +15,8 @@ from typing import Any, cast
 import msgspec
 import pytest
 from rich.table import Table
-from tests.runtime.cli.commands import ORDERS, Sixfold, until
-from tests.support import disks
+from tests.runtime.cli.commands import ORDER, ORDERS, Sixfold, until
+from tests.support import commandline, disks
 
 from sixfold import bus, capability
 from sixfold.cli import base, main, output
@@ -124,7 +124,14 @@ WRONG = [
     ("invoke accept --event -", "not valid JSON"),
     ("invoke accept --event /no/such", "cannot read"),
     ("invoke accept --event - --count 2", "--count needs --from"),
-    ("invoke accept --event - --from order.placed:0:0", "either --event"),
+    ("invoke accept --event - --from order.placed:0:0", "found 2"),
+    ("invoke accept --event - --data {}", "found 2"),
+    ("invoke accept --data {", "not valid JSON"),
+    ("help statsu", "status"),
+    ("new myproject", "sixfold init myproject"),
+    ("run no.such.module", "their file or module"),
+    ("tail order.placed", "--follow"),
+    ("tail order.placd --follow", "did you mean order.placed"),
     ("invoke accept --from order.placed", "TOPIC:PARTITION:OFFSET"),
     ("record --out /no/such", "either a function or --topic"),
     ("record accept --out /no/such", "none of the function's topics exists"),
@@ -162,13 +169,107 @@ def test_the_help_lists_the_commands_and_the_version_is_shown(sixfold: Sixfold) 
     assert sixfold.good("--version").startswith("sixfold 0.")
 
 
+def test_help_and_version_are_also_commands(sixfold: Sixfold) -> None:
+    for words in ([], ["publish"], ["dlq", "redrive"]):
+        assert sixfold.good("help", *words) == sixfold.good(*words, "--help")
+    assert sixfold.good("version") == sixfold.good("--version") == f"sixfold {sixfold.json('version')['version']}\n"
+
+
+def test_every_command_accepts_the_global_options() -> None:
+    global_options = {"--app", "--bus", "--data-dir"}
+    assert [command.name for command in commandline.commands() if not global_options <= command.options] == []
+
+
+@pytest.mark.parametrize("position", range(3))
+def test_a_global_option_has_the_same_effect_in_every_position(
+    sixfold: Sixfold, app: list[str], position: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It replaces the value of its variable."""
+
+    def insert(*options: str) -> list[str]:
+        words = ["topics", "plan"]
+        return [*words[:position], *options, *words[position:]]
+
+    monkeypatch.setenv("SIXFOLD_APP", "missing.py")
+    monkeypatch.setenv("SIXFOLD_BUS", "http://variable")
+    plan = sixfold.json(*insert(*app, "--bus=embedded:", "--data-dir", str(tmp_path / "other")))
+    assert "accept.dlq" in {step["topic"] for step in plan["steps"]}
+    assert (tmp_path / "other" / "bus").is_dir()
+    assert not sixfold.data_dir.exists()
+    assert "http://option" in sixfold.bad(*insert(*app, "--bus", "http://option"), code=2)
+
+
+def test_apps_before_and_after_the_command_add_up(sixfold: Sixfold, app: list[str], tmp_path: Path) -> None:
+    other = tmp_path / "refunds.py"
+    other.write_text(ORDERS.replace("accept(", "refund(").replace("Order", "Refund"))
+    assert [row["name"] for row in sixfold.json(*app, "functions", "--app", str(other))] == ["accept", "refund"]
+
+
+def test_the_value_of_an_option_is_not_taken_for_a_global_option(sixfold: Sixfold) -> None:
+    sixfold.good("topics", "create", "words")
+    sixfold.good("publish", "--topic", "words", "--data", "--bus")
+    assert sixfold.json("tail", "words")["data"] == "--bus"
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "publish order.placed --data {}",
+        "event sample order.placed",
+        "tail order.placed --follow",
+        "invoke accept --data {}",
+        "dlq list accept",
+        "kafka-acls accept",
+        "run accept",
+    ],
+)
+def test_an_unknown_name_without_an_app_mentions_the_option(sixfold: Sixfold, line: str) -> None:
+    error = sixfold.bad(*line.split(), code=2)
+    assert "add --app" in error
+    assert "key.replied" not in error
+
+
+def test_functions_lists_sixfolds_own_only_on_request_or_if_there_are_no_others(
+    sixfold: Sixfold, app: list[str]
+) -> None:
+    installed = [row["name"] for row in sixfold.json("functions")]
+    assert "pipeline.source" in installed
+    assert [row["name"] for row in sixfold.json(*app, "functions")] == ["accept"]
+    assert f"--all also lists the {len(installed)} functions" in sixfold.good(*app, "functions")
+    assert [row["name"] for row in sixfold.json(*app, "functions", "--all")] == ["accept", *installed]
+
+
+def test_invoke_takes_a_module_and_data(sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(sixfold.app.parent)
+    assert sixfold.json("invoke", "orders", "--data", ORDER)["result"] == "taken"
+
+
+def test_a_module_is_recognized_without_running_it(sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An installed function has priority, and a mere directory is no module."""
+    monkeypatch.chdir(sixfold.app.parent)
+    for name in ("store/__init__.py", "store/steps/stock.py", "pipeline/source.py"):
+        Path(name).parent.mkdir(exist_ok=True)
+        Path(name).write_text("1 / 0")
+    modules = ["orders", "store", "store.steps.stock"]
+    others = ["store.steps", "store.nope", "orders.inner", "check-limit", "pipeline.source", ".", "", "__main__"]
+    assert [name for name in (*modules, *others) if base.is_module(name, capability.installed())] == modules
+
+
+def test_tail_waits_for_a_declared_topic_and_misses_none_of_its_events(sixfold: Sixfold, app: list[str]) -> None:
+    tail = sixfold.start("tail", "order.placed", "--from", "latest", "--count", "1", *app)
+    until(tail, "waiting for the topic order.placed")
+    sixfold.good("publish", "order.placed", "--data", ORDER, *app)
+    until(tail, "o-1")
+    assert tail.wait(timeout=60) == 0
+
+
 def test_the_traceback_of_an_internal_error_is_in_a_file(sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(*_: object) -> None:
         raise ZeroDivisionError("oops")
 
     monkeypatch.setattr(base, "resolved", broken)
     with pytest.raises(SystemExit) as end:
-        main.main(["--data-dir", str(sixfold.data_dir), "topics"])
+        main.main(["topics", "--json", "--data-dir", str(sixfold.data_dir)])
     assert end.value.code == 1
     text = (sixfold.data_dir / "logs" / "command-line.log").read_text()
     assert "ZeroDivisionError: oops" in text

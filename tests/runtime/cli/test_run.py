@@ -14,6 +14,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from tests.runtime.cli import commands
 from tests.runtime.cli.commands import ORDER, ORDERS, Sixfold, end, running, until
 from tests.support.waiting import eventually
 
@@ -65,10 +66,35 @@ def test_detached_functions_are_replaced_by_a_working_version_and_stopped_by_dow
         done = sixfold.spawn("run", "--detach", str(sixfold.app))
         assert (done.returncode, "RuntimeError: no good" in done.stderr) == (2, True)
         check("v1", "v2", "v2")
+        [process] = sixfold.json("status")["processes"]
+        assert (process["name"].startswith("run.accept."), process["state"]) == (True, "running")
+        assert "sixfold down" in sixfold.good("status")
+        assert "run --detach" in sixfold.bad("stop", "run.accept", code=2)
     finally:
         done = sixfold.spawn("down")
     assert done.returncode == 0, done.stderr
     assert "sixfold up" in sixfold.bad("down", code=2), "nothing runs any more"
+    assert "no system runs" in sixfold.bad("status", code=2)
+
+
+@pytest.mark.slow
+def test_status_follows_a_detached_module_until_its_parent_is_killed(
+    sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def is_restarted() -> bool:
+        [process] = sixfold.json("status")["processes"]
+        return (process["restarts"], process["state"]) == (1, "running")
+
+    monkeypatch.chdir(sixfold.app.parent)
+    try:
+        sixfold.spawn("run", "--detach", "orders").check_returncode()
+        status = sixfold.json("status")
+        os.kill(status["processes"][0]["pid"], signal.SIGKILL)
+        commands.eventually(is_restarted, "the restart is shown")
+        os.kill(status["pid"], signal.SIGKILL)
+        commands.eventually(lambda: "no system runs" in sixfold.run("status").stderr, "the old status is not shown")
+    finally:
+        sixfold.run("down")
 
 
 @pytest.mark.slow

@@ -62,7 +62,7 @@ async def _invoke(process: Process, work: Work, job: str) -> None:
 
     given = work.action.configuration.get("FunctionName", "")
     if (found := _NAME.fullmatch(given)) is None:
-        raise InvocationError(f"FunctionName is {given[:200]!r}; expected a name from `sixfold functions`")
+        raise InvocationError(f"FunctionName is {given[:200]!r}; expected a name from `sixfold functions --all`")
     name = found[1]
     arn = f"arn:aws:lambda:{account.REGION}:{account.ACCOUNT}:function:{name}"
     await permission.require(process, work, "lambda:InvokeFunction", arn)
