@@ -105,6 +105,9 @@ async def test_the_shop_example_stores_sums_reminds_and_answers() -> None:
             assert await client.request(shop.PriceAsked(sku="milk")) == shop.PriceTold(sku="milk", amount_cents=119)
             with pytest.raises(RequestFailedError, match="nobody sells gold"):
                 await client.request(shop.PriceAsked(sku="gold"))
+        await harness.until_idle()
+        [replier] = [function for function in functions if function.replies]
+        assert len(await harness.dead_letters(replier)) == 1
 
 
 def test_the_lambda_example_names_an_invalid_order() -> None:

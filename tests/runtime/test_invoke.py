@@ -175,7 +175,7 @@ async def test_invoke_passes_records_to_a_batch_function_as_one_batch() -> None:
         ctx.fail(1, PermanentError("no"))
         return len(events)
 
-    async with Harness(both, events=[Returned]) as harness:
+    async with Harness(both, events=[Returned], allow_dead_letters=True) as harness:
         await deliver(harness, Bought(who="a", cents=1), Returned(who="a"), Bought(who="a", cents=-1))
         told = await invoke_from(both, await harness.records("invoking.bought"), process=harness.process)
         found = [(each.result, each.skipped, each.verdict, len(each.outputs)) for each in told]

@@ -12,7 +12,7 @@ import pytest
 from tests.support.pages import ROOT, Page
 
 ANYIO = "-p anyio"
-ASYNCIO = "-p asyncio -o asyncio_default_fixture_loop_scope=function"
+ASYNCIO = "-p pytest_asyncio.plugin -o asyncio_default_fixture_loop_scope=function"
 
 OWN_TESTS = """
 import asyncio

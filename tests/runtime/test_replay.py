@@ -67,7 +67,7 @@ async def differ(found: recording.Recording, each: Function[..., Any]) -> tuple[
 
 
 async def test_replay_finds_no_difference_in_the_same_version_and_shows_changed_timers() -> None:
-    async with Harness(summing()) as harness:
+    async with Harness(summing(), allow_dead_letters=True) as harness:
         await deliver(harness, Paid(who="a", cents=5), Paid(who="a", cents=-1), Paid(who="b", cents=7))
         await harness.advance(61)
         await deliver(harness, Paid(who="c", cents=5))
@@ -96,7 +96,7 @@ def test_a_structured_cloudevent_has_the_id_in_its_body() -> None:
 
 
 async def test_replay_shows_changed_outputs_rows_and_errors() -> None:
-    async with Harness(summing()) as harness:
+    async with Harness(summing(), allow_dead_letters=True) as harness:
         await deliver(harness, Paid(who="a", cents=3), Paid(who="a", cents=-1))
         found = await captured(harness, summing())
     number = found.records[0].partition
@@ -127,7 +127,7 @@ async def test_replay_starts_unhandled_records_from_the_recorded_rows() -> None:
 
 
 async def test_a_recording_of_a_topic_is_compared_with_a_file(tmp_path: Path) -> None:
-    async with Harness(summing()) as harness:
+    async with Harness(summing(), allow_dead_letters=True) as harness:
         await deliver(harness, Paid(who="a", cents=5), Paid(who="a", cents=-1))
         found, path = await captured(harness, None), tmp_path / "expected.json"
     with pytest.raises(replay.ExpectationError, match="--expect"):
@@ -153,7 +153,7 @@ async def test_a_recording_with_its_schemas_can_be_written_and_read(tmp_path: Pa
         cents: int
         note: str = ""
 
-    async with Harness(summing(), events=[Older]) as harness:
+    async with Harness(summing(), events=[Older], allow_dead_letters=True) as harness:
         await deliver(harness, Older(who="a", cents=5))
         [record] = await harness.records("replaying.paid")
         headers = [*record.headers, ("empty", None)]  # as clients of Kafka may write them
@@ -231,7 +231,7 @@ async def compared(harness: Harness, new: Function[..., Any], old: Function[...,
 async def test_a_shadow_of_the_same_version_does_not_differ_and_leaves_nothing(in_batches: bool) -> None:
     """Also if a timer of one has fired before the other is compared."""
     same = summing(delay_s=1)
-    async with Harness(same) as harness:
+    async with Harness(same, allow_dead_letters=True) as harness:
         await deliver(harness, Paid(who="a", cents=100))
         events = [Paid(who=who, cents=cents) for who, cents in (("a", 1), ("a", -1), ("b", 2), ("c", 5))]
         shadow = await compared(harness, batched(same) if in_batches else same, same, *events)
@@ -254,7 +254,7 @@ async def test_a_shadow_of_the_same_version_does_not_differ_and_leaves_nothing(i
 async def test_a_shadow_reports_different_outputs_and_errors(
     old: Any, new: Any, differences: list[str], said: str
 ) -> None:
-    async with Harness(summing(**old)) as harness:
+    async with Harness(summing(**old), allow_dead_letters=True) as harness:
         await deliver(harness, Paid(who="a", cents=100))
         report = (await compared(harness, summing(**new), summing(**old), Paid(who="a", cents=3))).report
     assert (report.compared, report.differing) == (1, bool(differences))

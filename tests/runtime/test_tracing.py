@@ -32,7 +32,7 @@ PROVIDER.add_span_processor(SimpleSpanProcessor(EXPORTER))
 
 def traced(each: AnyFunction) -> Harness:
     EXPORTER.clear()
-    harness = Harness(each)
+    harness = Harness(each, allow_dead_letters=True)
     harness.process.tracing = tracing.Tracing(PROVIDER)
     return harness
 

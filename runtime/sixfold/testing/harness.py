@@ -55,7 +55,7 @@ LIMITS = dataclasses.replace(DEFAULT, linger_s=0.001, drain_s=2.0)
 
 LOOK_S = 0.1
 _TRACEBACKS_MAX = 3
-"""Number of unexpected dead letters whose traceback is shown."""
+"""Number of different tracebacks that are shown for unexpected dead letters."""
 _ROUNDING_S = 1e-6
 """Upper limit of rounding errors in sums of seconds."""
 
@@ -138,6 +138,7 @@ class Harness:
 
     Raises UnexpectedDeadLetterError at the end if there is a new dead letter that `dead_letters` has not returned. If
     the block fails for another reason, such as an assertion, that error gets the same text as a note.
+    `allow_dead_letters=True` disables this check.
     """
 
     def __init__(
@@ -151,7 +152,9 @@ class Harness:
         limits: WorkerSettings = LIMITS,
         seed: int = 0,
         faults: Faults | None = None,
+        allow_dead_letters: bool = False,
     ) -> None:
+        self._allows_dead_letters = allow_dead_letters
         self._is_shared = not bus.startswith("embedded:")
         self.clock: clocks.Clock = clock or (clocks.SystemClock() if self._is_shared else ManualClock())
         """A `ManualClock` by default; on Kafka the system's clock."""
@@ -227,7 +230,7 @@ class Harness:
         try:
             await self.stop()
             await self.process.resources.close()
-            unexpected = await self._read_unexpected_dead_letters()
+            unexpected = [] if self._allows_dead_letters else await self._read_unexpected_dead_letters()
             if self._is_shared:
                 for name in (*(spec.name for spec in await self._own_topics()), *self._changelogs()):
                     with contextlib.suppress(UnknownTopicError):
@@ -444,11 +447,15 @@ def _describe_dead_letters(letters: Sequence[DeadLetter]) -> str:
         "the dead letters with `await harness.dead_letters(function)`"
     )
     parts = [summary]
-    for letter in letters[:_TRACEBACKS_MAX]:
+    first_by_traceback: dict[str, DeadLetter] = {}
+    for letter in letters:
+        first_by_traceback.setdefault(letter.error_stack, letter)
+    examples = list(first_by_traceback.values())
+    for letter in examples[:_TRACEBACKS_MAX]:
         position = f"{letter.topic}:{letter.partition}:{letter.offset}"
         parts.append(
             f"{letter.function} failed on {position} in attempt {letter.attempts}:\n{letter.error_stack.rstrip()}"
         )
-    if len(letters) > _TRACEBACKS_MAX:
-        parts.append(f"{len(letters) - _TRACEBACKS_MAX} more are not shown")
+    if len(examples) > _TRACEBACKS_MAX:
+        parts.append(f"{len(examples) - _TRACEBACKS_MAX} other tracebacks are not shown")
     return "\n\n".join(parts)

@@ -153,7 +153,7 @@ async def test_rows_are_visible_within_a_batch_and_stored_for_handled_records(
         if ctx.attempt == 1 and orders[0].number == 4:
             ctx.fail(2, error)
 
-    async with Harness(add, topics=ONE) as harness:
+    async with Harness(add, topics=ONE, allow_dead_letters=True) as harness:
         await deliver(harness, *orders(10))
         assert await harness.table(add, "sums") == {**rows, "9": 1}
 

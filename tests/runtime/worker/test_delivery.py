@@ -160,7 +160,9 @@ async def failed(count: int, *others: AnyFunction, **options: Any) -> AsyncItera
     """A shop with `count` dead letters."""
     shop = Shop(**options)
     topics, limits = [TopicSpec(name="shop.orders", partitions=3)], dataclasses.replace(LIMITS, topics_s=0.05)
-    async with Harness(shop.bill, *others, topics=topics, limits=limits, clock=SystemClock()) as harness:
+    async with Harness(
+        shop.bill, *others, topics=topics, limits=limits, clock=SystemClock(), allow_dead_letters=True
+    ) as harness:
         await harness.until_idle()
         await deliver(harness, *orders(count))
         yield shop, harness

@@ -65,7 +65,7 @@ async def test_failures_are_logged_at_first_before_long_waits_and_at_the_end() -
         raise TemporaryError("away")
 
     with capture_logs() as logs:
-        async with Harness(away) as harness:
+        async with Harness(away, allow_dead_letters=True) as harness:
             await deliver(harness, *orders(30))
     said = [log for log in logged(logs, "retry") if log["log_level"] == "warning"]
     assert [log["why"] for log in said if log["attempt"] == 1] == ["TemporaryError: away"] * 30
@@ -192,7 +192,9 @@ async def test_the_dead_letter_topic_accepts_records_of_the_source_size(*, delet
 async def test_a_dead_letter_that_is_too_large_refers_to_its_record(monkeypatch: pytest.MonkeyPatch) -> None:
     handled: list[int] = []
     take, topics = taking(handled), [LARGE, TopicSpec(name=FAILURES)]
-    async with Harness(take, topics=topics, limits=LIMITS_QUICK, clock=SystemClock()) as harness:
+    async with Harness(
+        take, topics=topics, limits=LIMITS_QUICK, clock=SystemClock(), allow_dead_letters=True
+    ) as harness:
         refuse_changes(harness, monkeypatch)
         await deliver(harness, good(1, 0), broken(), good(2, 0))
         (letter,) = await harness.dead_letters(take)
@@ -209,7 +211,7 @@ async def test_a_dead_letter_that_is_too_large_refers_to_its_record(monkeypatch:
 async def test_a_redrive_reports_records_that_no_longer_exist(monkeypatch: pytest.MonkeyPatch) -> None:
     """A new topic of the same name has other records at these offsets."""
     take, clock = taking([]), ManualClock()
-    async with Harness(take, topics=[LARGE, TopicSpec(name=FAILURES)], clock=clock) as harness:
+    async with Harness(take, topics=[LARGE, TopicSpec(name=FAILURES)], clock=clock, allow_dead_letters=True) as harness:
         refuse_changes(harness, monkeypatch)
         await deliver(harness, broken())
         await harness.stop()
@@ -258,7 +260,9 @@ async def test_a_delayed_commit_does_not_store_its_note_with_a_later_offset() ->
 
     compacted, first = TopicSpec(name=FAILURES, partitions=1, cleanup=Cleanup.COMPACT), TopicPartition("shop.orders", 0)
     with capture_logs() as logs:
-        async with Harness(take, topics=[*ONE, compacted], limits=LIMITS_QUICK, clock=SystemClock()) as harness:
+        async with Harness(
+            take, topics=[*ONE, compacted], limits=LIMITS_QUICK, clock=SystemClock(), allow_dead_letters=True
+        ) as harness:
             await harness.publish_records(good(0), broken(10, key=None))
             await eventually(lambda: harness.worker(take).counters.records == 2, "both are finished")
             await harness.bus.alter_topic(msgspec.structs.replace(compacted, cleanup=Cleanup.DELETE))
