@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import hashlib
+import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
+from tests.conftest import missing
 
 from sixfold_functions import debian
 
@@ -30,3 +34,49 @@ def test_a_machine_without_debians_packages_says_so(monkeypatch: pytest.MonkeyPa
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(debian.PackageError, match="this machine has no apt-get"):
         debian.fetch("etcd", ["etcd-server"])
+
+
+def _build_package(repository: Path, name: str, *, source: str, section: str, depends: str = "") -> str:
+    """Builds a package with one program of the same name. Returns its control fields."""
+    fields = f"Package: {name}\nSource: {source}\nVersion: 1\nArchitecture: all\nSection: {section}\n"
+    fields += "Maintainer: A <a@example.com>\nDescription: for a test\n" + (f"Depends: {depends}\n" if depends else "")
+    tree = repository / name
+    (tree / "DEBIAN").mkdir(parents=True, mode=0o755)
+    (tree / "DEBIAN" / "control").write_text(fields)
+    (tree / "usr" / "bin").mkdir(parents=True)
+    (tree / "usr" / "bin" / name).touch(0o755)
+    archive = repository / f"{name}.deb"
+    subprocess.run(["dpkg-deb", "--build", str(tree), str(archive)], check=True, capture_output=True)
+    content = archive.read_bytes()
+    with (repository / "Packages").open("a") as index:
+        digest = hashlib.sha256(content).hexdigest()
+        index.write(f"{fields}Filename: ./{archive.name}\nSize: {len(content)}\nSHA256: {digest}\n\n")
+    return fields
+
+
+def test_cache_does_not_depend_on_installed_packages(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """It has a helper that the machine has too, and gets a library when the machine loses it."""
+    if shutil.which("apt-get") is None:
+        missing("this machine has no apt-get")
+    repository, status = tmp_path / "repository", tmp_path / "dpkg" / "status"
+    _build_package(repository, "db-server", source="db", section="database", depends="db-client, libdb1, unrelated")
+    _build_package(repository, "unrelated", source="unrelated", section="net")
+    client = _build_package(repository, "db-client", source="db", section="database")
+    library = _build_package(repository, "libdb1", source="libdb", section="libs")
+    status.parent.mkdir()
+    status.write_text("".join(f"{fields}Status: install ok installed\n\n" for fields in (client, library)))
+    (tmp_path / "sources.list").write_text(f"deb [trusted=yes] copy:{repository} ./\n")
+    (tmp_path / "apt.conf").write_text(f'Dir::Etc "{tmp_path}";\nDir::State::Status "{status}";\n')
+    monkeypatch.setenv("APT_CONFIG", str(tmp_path / "apt.conf"))
+    monkeypatch.setenv("DPKG_ADMINDIR", str(status.parent))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+
+    def fetch_programs() -> set[str]:
+        directory = Path(debian.fetch("db", ["db-server"]).path("db-server")).parent
+        return {path.name for path in directory.iterdir()}
+
+    assert fetch_programs() == {"db-server", "db-client"}
+    status.write_text("")
+    assert fetch_programs() == {"db-server", "db-client", "libdb1"}
+    with pytest.raises(debian.PackageError, match="no-such-package"):
+        debian.fetch("other", ["no-such-package"])

@@ -1,0 +1,65 @@
+"""Records what this process is waiting for, so that a command can show it.
+
+Code that may take long declares a `Wait`. That prints nothing; `sixfold.cli.progress` shows the current waits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Self
+
+_current: dict[Wait, None] = {}
+"""An ordered set."""
+
+
+class Wait:
+    """A step that may take long. It is current inside its `with` block, in any thread or task.
+
+    `activity` names the step, for example "waiting for the gateway". An empty activity shows nothing at all; use it
+    around a prompt. `reason` says why the step has not ended. If it is a function, another thread calls it when the
+    wait is shown. With `is_endless`, the wait is shown only once, as suits `tail --follow`.
+
+    `needs` names the supervised process without which the step cannot end, as `sixfold status` shows it. A command
+    fails if that process is down, and adds the sentence `outcome` to its error. See `sixfold.cli.liveness`.
+    """
+
+    def __init__(
+        self,
+        activity: str,
+        reason: str | Callable[[], str] = "",
+        *,
+        is_endless: bool = False,
+        needs: str = "",
+        outcome: str = "",
+    ) -> None:
+        self.activity = activity
+        self.reason = reason
+        self.is_endless = is_endless
+        self.needs = needs
+        self.outcome = outcome
+
+    def __enter__(self) -> Self:
+        _current[self] = None
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        del _current[self]
+
+    def update(self, reason: str) -> None:
+        """Replaces the reason."""
+        self.reason = reason
+
+    def count(self, done: int, total: int | None = None, unit: str = "") -> None:
+        """Replaces the reason by the progress, for example "1,200 of 5,000 records"."""
+        amount = f"{done:,} of {total:,}" if total else f"{done:,}"
+        self.reason = f"{amount} {unit}".rstrip()
+
+    def describe(self) -> str:
+        """Returns the activity with the current reason."""
+        reason = self.reason() if callable(self.reason) else self.reason
+        return f"{self.activity}: {reason}" if reason else self.activity
+
+
+def current() -> list[Wait]:
+    """Returns the current waits, oldest first."""
+    return list(_current)
