@@ -68,7 +68,7 @@ class DatabaseDefined(Event, topic="mysql.databases", key="name"):
     deleted: bool = False
 
 
-class DatabaseServerReported(Event, topic="mysql.servers", key="server"):
+class DatabaseServerReported(Event, topic="mysql.servers", key="server", version=2):
     """The status of one server, four times a second, on the topic `mysql.servers.DATABASE`."""
 
     server: str
@@ -90,6 +90,8 @@ class DatabaseServerReported(Event, topic="mysql.servers", key="server"):
     """Process id of MariaDB."""
     message: str = ""
     """What it waits for, or why it stopped."""
+    failures: int = 0
+    """How often in a row it has failed before it became a replica or the primary."""
 
 
 class DatabasePromotionRequested(Event, topic="mysql.servers", key="server"):

@@ -18,6 +18,7 @@ from sixfold import errors
 from sixfold.cli import base, output
 from sixfold.files import object_store
 from sixfold.supervisor import control
+from sixfold.waits import Wait
 from sixfold_functions.backup import settings
 from sixfold_functions.backup.errors import BackupError, OtherWriterError
 
@@ -92,12 +93,14 @@ async def _start(data_dir: Path, url: str, retention_days: int | None) -> Shown:
     await control.remove(data_dir, _SERVICE)
     settings.write(data_dir, msgspec.structs.replace(settings.read(data_dir) or chosen, retention_days=retention_days))
     settings.write_status(data_dir, msgspec.structs.replace(settings.read_status(data_dir), sequence=0, problem=""))
-    with contextlib.suppress(control.NoSystemError), output.errors.status("starting the backup") as line:
+    with contextlib.suppress(control.NoSystemError), Wait("starting the backup") as wait:
         await control.request(data_dir, "start", [_SERVICE])
         while not (found := settings.read_status(data_dir)).sequence:
             if found.problem:
                 raise BackupError(f"{found.problem}. The backup keeps trying until `sixfold backup stop`")
-            line.update(f"copying the system to {output.literal(url)}")
+            if problem := (await control.ask(data_dir, "status")).problem(_SERVICE):
+                raise BackupError(f"expected a first restore point in {url}, but {problem}")
+            wait.update(f"copying the system to {url}")
             await _CLOCK.sleep(_POLL_S)
     return _shown(data_dir)
 
@@ -197,7 +200,7 @@ async def _stop(data_dir: Path, *, force: bool) -> str:
         url = _chosen(data_dir).url
     await control.remove(data_dir, _SERVICE)
     settings.remove(data_dir)
-    with output.errors.status("copying the backups of the volumes") as line:
+    with Wait("copying the backups of the volumes") as wait:
         try:
             is_needed = has_moved and not force
             if is_needed and not await asyncio.to_thread(archive.newest_sequence, archive.system_store(url)):
@@ -207,7 +210,7 @@ async def _stop(data_dir: Path, *, force: bool) -> str:
                 data_dir,
                 home,
                 copies=not force,
-                progress=lambda volume, done, size: line.update(f"copying volume {volume}: {done:,} of {size:,} bytes"),
+                progress=lambda volume, done, size: wait.count(done, size, f"bytes of volume {volume}"),
             )
         except (errors.SixfoldError, OSError) as error:
             raise BackupError(
@@ -246,8 +249,8 @@ async def _verify(url: str | None, secrets: _Secrets) -> Verified:
 
     written = 0 if url else settings.read_status(secrets.data_dir).sequence
     backup = _open(url or _chosen(secrets.data_dir).url, secrets)
-    with output.errors.status("verifying") as line:
-        verified = await restores.verify(backup, lambda doing: line.update(f"verifying {output.literal(doing)}"))
+    with Wait("verifying the backup") as wait:
+        verified = await restores.verify(backup, wait.update)
     if backup.newest.sequence < written:
         verified.findings.append(f"expected restore points up to {written}, found them up to {backup.newest.sequence}")
     return verified
@@ -285,7 +288,7 @@ async def _restore(ctx: typer.Context, url: str, to: str | None, secrets: _Secre
     data_dir, at_ms = secrets.data_dir, None if to is None else clocks.ms(to)
     restores.check_empty(data_dir)
     backup = _open(url, secrets)
-    with output.errors.status("checking that no system writes to the backup") as line:
+    with Wait("restoring", "checking that no system writes to the backup") as wait:
         await restores.wait_for_silence(backup, _CLOCK)
         restored = await restores.restore(
             backup,
@@ -295,7 +298,7 @@ async def _restore(ctx: typer.Context, url: str, to: str | None, secrets: _Secre
             clock=_CLOCK,
             bus_url=base.settings(ctx).bus_url,
             keeps_topics=keeps_topics,
-            progress=lambda doing: line.update(f"restoring {output.literal(doing)}"),
+            progress=wait.update,
         )
     try:
         if backup.seal.waits_for != "credential":  # systemd passes the credential to each process
@@ -344,5 +347,6 @@ class _Secrets:
                 "or --pin-file"
             )
         count = seal.status().needed or 1
-        typed = tuple(str(typer.prompt(f"Secret of the seal ({seal.kind})", hide_input=True)) for _ in range(count))
+        with Wait(""):
+            typed = tuple(str(typer.prompt(f"Secret of the seal ({seal.kind})", hide_input=True)) for _ in range(count))
         return UnsealSecret(passphrase=typed[0], shares=typed, pin=typed[0])

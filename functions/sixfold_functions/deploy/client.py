@@ -12,6 +12,7 @@ from sixfold.bus import EARLIEST, Record, Start, TopicPartition, reader
 from sixfold.errors import SixfoldError, UsageError
 from sixfold.process import Process
 from sixfold.publisher import Publisher
+from sixfold.waits import Wait
 from sixfold_events import DecodeError, Event, cloudevents
 from sixfold_events.types.deploy import (
     AgentSeen,
@@ -102,11 +103,13 @@ async def accepted(process: Process, deployment_id: str) -> DeploymentChanged:
     Raises NotAcceptedError after `ACCEPT_S` seconds.
     """
     deadline_s, wait_s = process.clock.monotonic() + ACCEPT_S, _LOOK_S_MIN
-    while process.clock.monotonic() < deadline_s:
-        if found := (await history(process)).deployments.get(deployment_id):
-            return found
-        await process.clock.sleep(wait_s)
-        wait_s = min(2 * wait_s, _LOOK_S_MAX)
+    outcome = "The request is stored, and the deployment begins when the deploy functions run"
+    with Wait(f"waiting until deployment {deployment_id} is accepted", needs="functions", outcome=outcome):
+        while process.clock.monotonic() < deadline_s:
+            if found := (await history(process)).deployments.get(deployment_id):
+                return found
+            await process.clock.sleep(wait_s)
+            wait_s = min(2 * wait_s, _LOOK_S_MAX)
     raise NotAcceptedError(
         f"deployment {deployment_id} was requested, but not accepted within {ACCEPT_S:g} s. It begins when "
         "the deploy functions run; check them with `sixfold status`"

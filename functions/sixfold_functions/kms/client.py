@@ -25,6 +25,7 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import LATEST, Bus, BusError, Consumer, TopicPartition
 from sixfold.publisher import Publisher
+from sixfold.waits import Wait
 from sixfold_events import DecodeError
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.kms import KeyReplied, KeyRequested
@@ -101,8 +102,9 @@ class KeyRequestClient:
             await self._publisher.publish(request)
             while True:
                 try:
-                    async with asyncio.timeout(max(0.0, deadline_s - self._clock.monotonic())):
-                        answer = await answers.get()
+                    with Wait(f"waiting for the reply of KMS to {request.operation}", needs="functions"):
+                        async with asyncio.timeout(max(0.0, deadline_s - self._clock.monotonic())):
+                            answer = await answers.get()
                 except TimeoutError:
                     break
                 try:

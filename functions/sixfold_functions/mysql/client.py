@@ -8,6 +8,7 @@ import msgspec
 
 from sixfold import clock as clocks
 from sixfold.process import Process
+from sixfold.waits import Wait
 from sixfold_events.types.mysql import (
     DatabaseBackupChecked,
     DatabaseDefined,
@@ -23,6 +24,8 @@ SILENT = "silent"
 SILENT_MS = 5000
 """Older reports are ignored. The limit allows the clocks of two machines to differ by a few seconds."""
 POLL_S = 0.05
+FAILURES_MAX = 4
+"""A server that has failed this often in a row needs help. The last attempt used new files (`server.FAILURES_MAX`)."""
 
 
 class DatabaseStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -90,27 +93,50 @@ async def statuses(process: Process) -> list[DatabaseStatus]:
     return list(await asyncio.gather(*(status(process, each) for each in found.values())))
 
 
+def is_failing(server: DatabaseServerReported) -> bool:
+    """Whether `server` fails again and again. Its message has the cause."""
+    return server.role == election.STOPPED and server.failures >= FAILURES_MAX and bool(server.message)
+
+
+def failing_error(database: DatabaseDefined, server: DatabaseServerReported) -> DatabaseError:
+    """Creates the error for a server that fails again and again."""
+    return DatabaseError(
+        f"expected server {server.server} of {database.name} to start, but it has failed {server.failures} times: "
+        f"{server.message}. It keeps trying; fix the cause and repeat the command, or see: sixfold mysql status "
+        f"{database.name}"
+    )
+
+
+def describe(servers: list[DatabaseServerReported]) -> str:
+    """Returns the role and the message of each server as one line."""
+    return "; ".join(f"{each.server} is {each.role}{each.message and f' ({each.message})'}" for each in servers)
+
+
 async def wait_for_primary(
     process: Process, database: DatabaseDefined, *, timeout_s: float, server: str = "", since_ms: int = 0
 ) -> DatabaseServerReported:
     """Waits until the database has a primary. If `server` is given, waits until that server is the primary.
 
-    Status reports that the servers sent before the time `since_ms` are ignored. Raises DatabaseError after `timeout_s`.
+    Status reports that the servers sent before the time `since_ms` are ignored. Raises DatabaseError after `timeout_s`,
+    or as soon as all servers that could become the primary fail again and again.
     """
     deadline_s = process.clock.monotonic() + timeout_s
-    while True:
-        servers = await servers_of(process, database)
-        if (primary := primary_of(servers)) and server in ("", primary.server) and primary.at_ms >= since_ms:
-            return primary
-        if process.clock.monotonic() >= deadline_s:
-            found = "; ".join(
-                f"{each.server} is {each.role}{each.message and f' ({each.message})'}" for each in servers
-            )
-            raise DatabaseError(
-                f"expected {server or 'a server'} to be the primary of {database.name} within {timeout_s:g} s, but "
-                f"{found}. See: sixfold mysql status {database.name}"
-            )
-        await process.clock.sleep(POLL_S)
+    needs = f"mysql.server.{database.name}.{server}".removesuffix(".")
+    with Wait(f"waiting for the primary of {database.name}", needs=needs) as wait:
+        while True:
+            servers = await servers_of(process, database)
+            if (primary := primary_of(servers)) and server in ("", primary.server) and primary.at_ms >= since_ms:
+                return primary
+            candidates = [report for report in servers if server in ("", report.server)]
+            if candidates and all(map(is_failing, candidates)):
+                raise failing_error(database, candidates[0])
+            if process.clock.monotonic() >= deadline_s:
+                raise DatabaseError(
+                    f"expected {server or 'a server'} to be the primary of {database.name} within {timeout_s:g} s, "
+                    f"but {describe(servers)}. See: sixfold mysql status {database.name}"
+                )
+            wait.update(describe(servers))
+            await process.clock.sleep(POLL_S)
 
 
 async def promote(process: Process, database: DatabaseDefined, server: str = "", *, timeout_s: float = 60.0) -> str:

@@ -130,6 +130,8 @@ class Engine:
         """A file with the kernel's boot id. It exists from the server's start until its files are synced to disk."""
         self._process: asyncio.subprocess.Process | None = None
         self._admin: protocol.Connection | None = None
+        self._log_start = 0
+        """Where the output of the last started program begins in `mariadb.log`."""
 
     @property
     def pid(self) -> int:
@@ -180,7 +182,7 @@ class Engine:
         finally:
             await self.kill()
         if code:
-            raise self._failed("mariadb-install-db failed")
+            raise self._failed(f"mariadb-install-db failed ({self._first_error()})")
 
     async def start(self, *, host: str = "", names: Sequence[str] = (), options: Sequence[str] = ()) -> None:
         """Starts a read-only server without replication. Returns when it answers.
@@ -214,7 +216,7 @@ class Engine:
             await self._spawn(command, [key_file, init_file, pem])
         while self._admin is None:
             if not self.pid:
-                raise self._failed("MariaDB did not start")
+                raise self._failed(f"MariaDB did not start ({self._first_error()})")
             with contextlib.suppress(ProtocolError):
                 self._admin = await self.connect()
                 return
@@ -239,7 +241,9 @@ class Engine:
         path = self.folder / "mariadb.log"
         if path.exists() and path.stat().st_size > LOG_BYTES_MAX:
             path.replace(path.with_suffix(".log.1"))
-        return path.open("ab")
+        log = path.open("ab")
+        self._log_start = log.tell()
+        return log
 
     async def _spawn(self, command: Sequence[str], descriptors: Sequence[int]) -> None:
         prctl = ctypes.CDLL(None).prctl
@@ -254,6 +258,13 @@ class Engine:
                 start_new_session=True,
                 preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0),  # it must end with the recorder
             )
+
+    def _first_error(self) -> str:
+        """Returns the first error that the last started program has printed, or else its last line."""
+        with (self.folder / "mariadb.log").open("rb") as log:
+            log.seek(self._log_start)
+            lines = log.read(LOG_BYTES_MAX).decode(errors="replace").strip().splitlines() or ["no output"]
+        return next((line for line in lines if "ERROR" in line), lines[-1]).strip()[:300]
 
     def _failed(self, what: str) -> EngineError:
         return EngineError(f"{what}; see {self.folder / 'mariadb.log'}")

@@ -129,6 +129,8 @@ class Member:
         """Changes fields of this server's status report. If the role changes, the report is published at once."""
         role, self.report = self.report.role, msgspec.structs.replace(self.report, **fields)
         if self.report.role != role:
+            if self.report.role in (election.REPLICA, election.PRIMARY):
+                self.report = msgspec.structs.replace(self.report, failures=0)
             self._has_news.set()
             self.logger.info("new role", action="mysql.server.role", role=self.report.role, gtid=self.report.gtid)
 
@@ -151,6 +153,8 @@ class Member:
                 await serve()
             except (SixfoldError, OSError) as error:
                 message = str(error)
+                if isinstance(error, DatabaseError | OSError):  # the bus and the volume recover by themselves
+                    self.update(failures=self.report.failures + 1)
                 self.logger.warning("the server starts again", action="mysql.server.failed", error=message)
             self.update(role=election.STOPPED, epoch=0, pid=0, lag_ms=0, message=message)
             delay_s = min(2 * delay_s, RESTART_MAX_S) if clock.monotonic() - began_s < RESTART_MAX_S else RESTART_S

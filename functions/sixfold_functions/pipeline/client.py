@@ -10,6 +10,7 @@ import msgspec
 from sixfold import request_reply
 from sixfold.errors import SixfoldError, UsageError
 from sixfold.process import Process
+from sixfold.waits import Wait
 from sixfold_events import Event
 from sixfold_events.types.pipeline import (
     ActionReported,
@@ -153,12 +154,14 @@ async def send(
     `ANSWER_S` (30) seconds.
     """
     deadline_s = process.clock.monotonic() + ANSWER_S
+    outcome = "The request is stored, and is carried out when the pipeline functions run"
     late = NotAnsweredError(
         f"the request to pipeline {request.pipeline} is stored, but was not answered within {ANSWER_S:g} s. It is "
         "carried out when the pipeline functions run; check them with `sixfold status`"
     )
     try:
-        answer = await (await process.resources.get(_open_requests)).client.request(request, timeout_s=ANSWER_S)
+        with Wait(f"waiting for the reply of pipeline {request.pipeline}", needs="functions", outcome=outcome):
+            answer = await (await process.resources.get(_open_requests)).client.request(request, timeout_s=ANSWER_S)
     except request_reply.RequestTimeoutError:
         raise late from None
     assert isinstance(answer, PipelineAnswered), f"expected PipelineAnswered, found {answer!r}"

@@ -21,6 +21,7 @@ from sixfold import clock as clocks
 from sixfold import publisher
 from sixfold.bus.base import LATEST, Bus, Consumer, Record, TopicPartition
 from sixfold.errors import UsageError
+from sixfold.waits import Wait
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import (
     VolumeAppendRequested,
@@ -327,9 +328,10 @@ class VolumeClient:
             request, source="/volumes/client", clock=self._clock, partition=0, topic=self._topics.membership
         )
         try:
-            async with asyncio.timeout(timeout_s):
-                await self._bus.publish([record])
-                return await asked
+            with Wait(f"waiting for the writer of volume {self.volume}"):
+                async with asyncio.timeout(timeout_s):
+                    await self._bus.publish([record])
+                    return await asked
         except TimeoutError:
             raise errors.NoWriterError(
                 f"volume {self.volume}: no writer replied within {timeout_s:g} s; check that one is running "

@@ -1,6 +1,6 @@
 """Shared by all commands: global options, loading user code, running coroutines, opening the bus.
 
-The commands of capabilities use only this module and `output`.
+The commands of capabilities use only this module, `output` and `progress`.
 """
 
 from __future__ import annotations
@@ -16,23 +16,25 @@ import os
 import re
 import sys
 import types
-from collections.abc import AsyncIterator, Coroutine, Iterable, Sequence
+from collections.abc import AsyncIterator, Coroutine, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, BinaryIO, TypeVar
 
 import structlog
 import typer
 
 from sixfold import capability, errors
+from sixfold import clock as clocks
 from sixfold.app import App
 from sixfold.bus import open_bus
-from sixfold.cli import output
+from sixfold.cli import liveness, output, progress
 from sixfold.errors import UsageError
 from sixfold.files import system_file
 from sixfold.function import AnyFunction, Function
 from sixfold.process import Process
 from sixfold.telemetry import logs, tracing
+from sixfold.waits import Wait
 from sixfold_events import Event
 from sixfold_events.type_registry import TypeRegistry
 
@@ -337,8 +339,14 @@ def catalog(chosen: Settings) -> capability.Catalog:
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
     """Runs `coroutine` on uvloop. If it raises a SixfoldError, prints the error and exits.
 
-    The exit code is 1, or 2 for a UsageError.
+    The exit code is 1, or 2 for a UsageError. While the command is silent, standard error shows what it waits for.
     """
+    with progress.reporting():
+        return serve(coroutine)
+
+
+def serve(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Like `run`, but shows no waits. For processes that run until they are stopped, and have a log."""
     try:
         import uvloop
 
@@ -357,21 +365,32 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
         coroutine.close()  # prevents a warning if an interrupt came before its start
 
 
+@contextlib.contextmanager
+def standard_input() -> Iterator[BinaryIO]:
+    """Yields standard input. If it is a terminal, says so once, and shows no spinner over what the user types."""
+    if sys.stdin.isatty():
+        output.errors.print("reading standard input; end it with Ctrl-D", highlight=False)
+    with Wait("" if sys.stdin.isatty() else "reading standard input"):
+        yield sys.stdin.buffer
+
+
 @contextlib.asynccontextmanager
 async def process(ctx: typer.Context, events: Iterable[type[Event]] | None = None) -> AsyncIterator[Process]:
     """Opens the bus and yields a `Process` object for one CLI command. Closes both afterwards.
 
     `events` lists the event classes that the object can decode. None means all installed event classes, which are slow
-    to import.
+    to import. Raises ProcessDownError if the command waits for a process that is down; see `liveness`.
     """
     chosen = settings(ctx)
     registry = known(ctx).events_only.registry if events is None else TypeRegistry(events)
     chosen.data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
     tracing.configure(os.environ, "cli")
+    monitor = liveness.Monitor(chosen.data_dir, chosen.bus_url, clocks.SystemClock())
     async with open_bus(chosen.bus_url, data_dir=chosen.data_dir) as bus:
         this = Process(name="cli", data_dir=chosen.data_dir, registry=registry, bus=bus)
         try:
-            yield this
+            async with monitor.watching():
+                yield this
         finally:
             await this.resources.close()
 
@@ -381,14 +400,12 @@ async def gateway_client(ctx: typer.Context) -> httpx.AsyncClient:
 
     Raises UsageError if no gateway uses the data directory.
     """
-    import httpx
-
-    from sixfold.files.gateway_client import OperatorSignature
+    from sixfold.files.gateway_client import OperatorSignature, WaitingClient
 
     chosen = settings(ctx)
     recorded = system_file.read(chosen.data_dir)
     if recorded is None:
         raise UsageError(f"no gateway runs on {chosen.data_dir}; start it with `sixfold up`, or check --data-dir")
-    return httpx.AsyncClient(
+    return WaitingClient(
         base_url=recorded.gateway_url, auth=OperatorSignature(chosen.data_dir), timeout=60.0, trust_env=False
     )

@@ -8,9 +8,7 @@ from typing import Annotated, Any
 
 import msgspec
 import typer
-from rich.console import Console
 from rich.markup import escape
-from rich.progress import Progress
 from rich.table import Table
 
 from sixfold import bus
@@ -18,6 +16,7 @@ from sixfold.bus import reader
 from sixfold.cli import base, completion, output, schema
 from sixfold.errors import UsageError
 from sixfold.function import AnyFunction
+from sixfold.waits import Wait
 from sixfold.worker import dead_letters
 from sixfold_events import cloudevents
 
@@ -90,7 +89,7 @@ def redrive(
     Example:  sixfold dlq redrive pipeline.source --all --rate 20
     """
     wanted = _wanted(function, numbers, everything=everything)
-    done = base.run(_redrive(ctx, function, wanted, rate=rate, redrives_max=redrives_max, quiet=as_json))
+    done = base.run(_redrive(ctx, function, wanted, rate=rate, redrives_max=redrives_max))
     data = {"function": function, "redriven": done.sent, "looping": done.looping, "gone": done.gone}
     text = f"dead letters sent back to {function}: {len(done.sent)}"
     if done.looping:
@@ -130,7 +129,7 @@ def _wanted(function: str, numbers: list[int] | None, *, everything: bool) -> se
 
 
 async def _redrive(
-    ctx: typer.Context, name: str, numbers: set[int] | None, *, rate: float, redrives_max: int, quiet: bool
+    ctx: typer.Context, name: str, numbers: set[int] | None, *, rate: float, redrives_max: int
 ) -> dead_letters.RedriveResult:
     async with contextlib.AsyncExitStack() as exits:
         process = await exits.enter_async_context(base.process(ctx))
@@ -142,13 +141,12 @@ async def _redrive(
         opened = dead_letters.DeadLetters(process.require_bus(), function, clock=process.clock)
         letters = await exits.enter_async_context(opened)
         await _check(letters, name, numbers)
-        with Progress(console=Console(stderr=True), transient=True, disable=quiet) as bar:
-            task = bar.add_task(f"redriving to {name}", total=None)
+        with Wait(f"redriving to {name}") as wait:
             return await letters.redrive(
                 numbers,
                 rate_per_s=rate,
                 redrives_max=redrives_max,
-                progress=lambda count: bar.update(task, completed=count),
+                progress=lambda count: wait.count(count, unit="sent"),
             )
 
 

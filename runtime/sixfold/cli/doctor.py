@@ -23,9 +23,10 @@ from sixfold import bus, capability, errors, topics
 from sixfold import clock as clocks
 from sixfold.bus import reader
 from sixfold.capability import Problem
-from sixfold.cli import base, functions, output
+from sixfold.cli import base, functions, output, progress
 from sixfold.files import credentials, system_file
 from sixfold.supervisor import control, formats, listener, plan
+from sixfold.waits import Wait
 from sixfold_events import Event
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.system import ProcessMetricsReported
@@ -333,7 +334,7 @@ def doctor(
 
     Example:  sixfold doctor --json
     """
-    with output.errors.status("checking"):
+    with Wait("running the checks"):
         results = base.run(examine(base.settings(ctx), port))
     output.show(results, as_json=as_json, render=lambda: _report(results))
     if any(each.status == "fault" for each in results):
@@ -373,7 +374,7 @@ def upgrade(
     chosen = base.settings(ctx)
     if not chosen.data_dir.is_dir():
         raise errors.UsageError(f"there is no data folder {chosen.data_dir}; name it with --data-dir")
-    with output.errors.status("reading the data folder"):
+    with progress.reporting(), Wait("reading the data directory"):
         findings = formats.check(chosen.data_dir, chosen.bus_url, base.known(ctx), outside=True)
     stamp = formats.read(chosen.data_dir)
     is_readable = all(each.verdict != "refused" for each in findings)

@@ -28,6 +28,7 @@ from sixfold.cli import base, output
 from sixfold.files import system_file
 from sixfold.files.system_file import DeclaredFunction
 from sixfold.process import Process
+from sixfold.waits import Wait
 from sixfold_events import Event
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.system import FunctionReport, ProcessMetricsReported
@@ -278,7 +279,10 @@ def top(
 
     Example:  sixfold top      sixfold top --once --json
     """
-    base.run(_top(ctx, once=once, interval_s=interval, as_json=as_json))
+    with Wait(
+        "measuring the functions" if once else f"updating every {interval:g} s; stop with Ctrl-C", is_endless=not once
+    ):
+        base.run(_top(ctx, once=once, interval_s=interval, as_json=as_json))
 
 
 @contextlib.asynccontextmanager
@@ -336,7 +340,7 @@ async def _live(ask: Callable[[], Awaitable[Functions]], found: Functions, inter
     from rich.live import Live
 
     ended = asyncio.Event()
-    with _keys(ended), Live(console=output.console, screen=True, auto_refresh=False) as live:
+    with Wait(""), _keys(ended), Live(console=output.console, screen=True, auto_refresh=False) as live:
         note = ""
         while True:
             live.update(_screen(found.functions, note), refresh=True)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Annotated, Any
@@ -22,6 +21,7 @@ from sixfold.errors import UsageError
 from sixfold.function import AnyFunction
 from sixfold.process import Process
 from sixfold.telemetry import logs
+from sixfold.waits import Wait
 from sixfold.worker import runner
 
 EVENT_BYTES_MAX = 16 * 1024 * 1024
@@ -72,10 +72,11 @@ def invoke(
     if position is None and count is not None:
         output.fail(UsageError("--count needs --from, because --data and --event give one event"))
     logs.to_terminal(everything=False)  # shows what the handler logs
-    if position is not None:
-        found = base.run(_invoke_from(ctx, function, position, count or 1, emit=emit))
-    else:
-        found = [base.run(_invoke(ctx, function, data, event or "-", event_type, emit=emit))]
+    with Wait(f"waiting for {function} to return", is_endless=True):  # no spinner: the handler may start a debugger
+        if position is not None:
+            found = base.run(_invoke_from(ctx, function, position, count or 1, emit=emit))
+        else:
+            found = [base.run(_invoke(ctx, function, data, event or "-", event_type, emit=emit))]
     output.show(
         found[0] if count is None else found,
         as_json=as_json,
@@ -149,7 +150,8 @@ async def _process(ctx: typer.Context, *, emit: bool) -> AsyncIterator[Process]:
 def _read(event: str) -> bytes:
     try:
         if event == "-":
-            data = sys.stdin.buffer.read(EVENT_BYTES_MAX + 1)
+            with base.standard_input() as file:
+                data = file.read(EVENT_BYTES_MAX + 1)
         else:
             with Path(event).open("rb") as file:
                 data = file.read(EVENT_BYTES_MAX + 1)

@@ -18,6 +18,7 @@ from sixfold.cli import base, output, topics
 from sixfold.errors import UsageError
 from sixfold.supervisor import control
 from sixfold.telemetry.logs import FOLDER, Follower, Keep, Line, last, paths
+from sixfold.waits import Wait
 
 LOOK_S = 0.2
 """Interval at which --follow checks the files."""
@@ -65,7 +66,8 @@ def logs(
     lines = [line for name, path in found.items() for line in last(name, path, count, keep)] if count else []
     _print(sorted(lines, key=_time)[-count:], as_json=as_json)
     if follow:
-        base.run(_follow(followers, names or (), folder, keep, as_json=as_json))
+        with Wait("waiting for new log lines; stop with Ctrl-C", is_endless=True):
+            base.run(_follow(followers, names or (), folder, keep, as_json=as_json))
 
 
 def _chosen(names: Sequence[str], folder: Path) -> dict[str, Path]:

@@ -12,7 +12,6 @@ import enum
 import functools
 import itertools
 import json
-import sys
 import typing
 import uuid
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -23,7 +22,6 @@ from typing import Annotated, Any, Self
 import msgspec
 import typer
 from rich.markup import escape
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.syntax import Syntax
 from rich.table import Table
 
@@ -33,6 +31,7 @@ from sixfold.cli import base, completion, output, schema
 from sixfold.errors import SixfoldError, UsageError
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
+from sixfold.waits import Wait
 from sixfold_events import Event, Tombstone, avro, cloudevents, json_format
 
 # Sample events: stored ones for the types that functions consume, generated ones for all others.
@@ -320,7 +319,7 @@ class _Encoder:
 def _lines(file: str) -> Iterator[tuple[int, bytes]]:
     """Yields the lines of `file` with their numbers. A line longer than `LINE_BYTES_MAX` comes in several parts."""
     try:
-        with contextlib.nullcontext(sys.stdin.buffer) if file == "-" else Path(file).open("rb") as opened:
+        with base.standard_input() if file == "-" else Path(file).open("rb") as opened:
             yield from enumerate(iter(functools.partial(opened.readline, LINE_BYTES_MAX + 1), b""), 1)
     except OSError as error:
         raise UsageError(f"cannot read {file}: {error.strerror}") from error
@@ -402,10 +401,8 @@ async def _store(process: Process, ahead: list[Piece], pieces: AsyncIterator[Pie
     `ahead` holds the first part, and `pieces` yields the rest. An error's message says which input lines were stored.
     """
     opened = process.require_bus()
-    columns = (TextColumn("publishing"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
     total = len(ahead[0])
-    with Progress(*columns, console=output.errors, transient=True, disable=total <= BATCH) as progress:
-        task = progress.add_task("publishing", total=total)
+    with Wait(f"publishing to {opened.url}", lambda: f"{published.count:,} of {total:,} events are stored"):
         while piece := ahead.pop():
             for start in range(0, len(piece), BATCH):
                 batch = piece[start : start + BATCH]
@@ -414,14 +411,12 @@ async def _store(process: Process, ahead: list[Piece], pieces: AsyncIterator[Pie
                 except bus.BusError as error:
                     raise PublishError(_account(published, batch, error)) from error
                 published.add(batch, positions)
-                progress.advance(task, len(batch))
             piece.clear()  # before the next part is read, so that only one is in memory
             try:
                 ahead.append(await anext(pieces, []))
             except InputError as error:
                 raise InputError(f"{error}; {published.so_far()}, the rest was not") from error
             total += len(ahead[0])
-            progress.update(task, total=total)
 
 
 def _account(published: _Published, batch: Piece, error: bus.BusError) -> str:

@@ -26,6 +26,7 @@ from sixfold.devtools.shadow import Report, Shadow, suffix
 from sixfold.errors import UsageError
 from sixfold.function import AnyFunction
 from sixfold.process import Process
+from sixfold.waits import Wait
 
 # `sixfold record`: writes a function's inputs and outputs, or the records of a topic, to a file.
 
@@ -66,7 +67,8 @@ def record(
     if out.exists():  # fail before the work, not after it
         output.fail(recording.CaptureError(f"{out} already exists and is never overwritten; choose another name"))
     function = invoke.function_of(ctx, name) if name is not None else None
-    capture, size = base.run(_record(ctx, function, topic or "", start, count, out))
+    with Wait(f"recording {topic or name}"):
+        capture, size = base.run(_record(ctx, function, topic or "", start, count, out))
     summary = {
         "file": str(out),
         "bytes": size,
@@ -152,7 +154,8 @@ def replay(
     """
     if update and expect is None:
         output.fail(UsageError("--update needs --expect, the file to write"))
-    found, report = base.run(_replay(ctx, file, name, expect, update=update))
+    with Wait("replaying the recorded events", is_endless=True):  # no spinner: the handler may start a debugger
+        found, report = base.run(_replay(ctx, file, name, expect, update=update))
     output.show(report, as_json=as_json, render=lambda: Group(_summary(report), *drawn(found)))
     if found:
         raise typer.Exit(1)
@@ -292,7 +295,8 @@ async def _shadow(
             differs=lambda found: None if as_json else _tell(found),
         )
         try:
-            return await each.run(stopping, count=count)
+            with Wait(f"waiting for events that {against} handles; stop with Ctrl-C", is_endless=True):
+                return await each.run(stopping, count=count)
         finally:
             await process.resources.close()
 

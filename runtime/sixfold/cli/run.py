@@ -22,12 +22,13 @@ import typer
 
 from sixfold import capability, extras
 from sixfold.capability import Service
-from sixfold.cli import base, output
+from sixfold.cli import base, output, progress
 from sixfold.errors import UsageError
 from sixfold.function import AnyFunction, Retry
 from sixfold.process import Process as HostProcess
 from sixfold.supervisor import entrypoint, formats, function_processes, plan
 from sixfold.telemetry import logs
+from sixfold.waits import Wait
 
 # `sixfold run --reload`: runs the functions in a child process and restarts it when a source file changes.
 #
@@ -189,7 +190,12 @@ def _detach(data_dir: Path) -> Callable[[], None]:
     reading, writing = os.pipe()
     if child := os.fork():
         os.close(writing)
-        if os.read(reading, 1):
+        with (
+            progress.reporting(),
+            Wait("waiting for the functions to start", f"see their logs in {data_dir / logs.FOLDER}"),
+        ):
+            is_ready = os.read(reading, 1)
+        if is_ready:
             raise typer.Exit
         code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
         raise typer.Exit(code if code >= 0 else 128 - code)
@@ -283,7 +289,7 @@ def run(
     if reload:
         roots = roots_of([*wanted, *([handler] if handler else [])])
         words = [word for word in sys.argv[1:] if word != "--reload"]
-        raise typer.Exit(base.run(run_reloading([sys.executable, "-m", "sixfold", *words], roots)))
+        raise typer.Exit(base.serve(run_reloading([sys.executable, "-m", "sixfold", *words], roots)))
     chosen = base.settings(ctx)
     known = base.known(ctx)
     bus_url = chosen.bus_url
@@ -293,7 +299,7 @@ def run(
             raise _usage(f"{found[0]} is a service and must run alone; start the others separately")
         service = _service(found[0], options, known, chosen, bus_url)
         _claim(chosen.data_dir, bus_url)
-        base.run(entrypoint.run_process(service))
+        base.serve(entrypoint.run_process(service))
         return
     without = options.pop(plan.WITHOUT, "") if every else ""
     if options:
@@ -326,7 +332,7 @@ def run(
         commands = {plan.FUNCTIONS: plan.run_command(settings, "--all")} if every else {}
         names = apart if every else plan.apart(functions)
         commands |= {name: plan.run_command(settings, name) for name in names}
-        code = base.run(
+        code = base.serve(
             function_processes.run_processes(
                 commands,
                 data_dir=chosen.data_dir,
@@ -337,7 +343,7 @@ def run(
             )
         )
         raise typer.Exit(code)
-    base.run(entrypoint.run_process(_worker(functions, chosen, bus_url, every=every)))
+    base.serve(entrypoint.run_process(_worker(functions, chosen, bus_url, every=every)))
 
 
 run.passes_options_on = True  # type: ignore[attr-defined]
@@ -370,7 +376,7 @@ def run_planned(words: Sequence[str]) -> None:
         without = command.options.get(plan.WITHOUT, "")
         functions = _functions([] if every else [command.name], known, every=every, without=without)
         hosted = _worker(functions, chosen, bus_url, every=every)
-    base.run(entrypoint.run_process(hosted))
+    base.serve(entrypoint.run_process(hosted))
 
 
 def _services(known: capability.Catalog) -> dict[str, Service]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import os
 import signal
 import sys
@@ -20,14 +21,15 @@ from rich.markup import escape
 from rich.spinner import Spinner
 from rich.table import Table
 
-from sixfold import capability, extras
+from sixfold import capability, errors, extras
 from sixfold import clock as clocks
-from sixfold.cli import base, output
+from sixfold.cli import base, output, progress
 from sixfold.errors import UsageError
 from sixfold.files import credentials, system_file, zones
 from sixfold.supervisor import control, entrypoint, formats, function_processes, plan, spawn, supervisor
 from sixfold.supervisor.control import SystemStatus
 from sixfold.telemetry import logs
+from sixfold.waits import Wait
 
 if TYPE_CHECKING:
     from sixfold.gateway.function_status import FunctionStatus
@@ -124,10 +126,18 @@ async def _down(ctx: typer.Context) -> None:
         if functions_ran:
             return
         raise
-    with output.errors.status(f"stopping {len(asked.processes)} processes"):
+    with Wait(f"stopping {len(asked.processes)} processes", lambda: _pending(data_dir)):
         # The supervisor holds this lock until it exits.
         async with entrypoint.locked(data_dir, supervisor.NAME, clocks.SystemClock(), wait_s=_DOWN_WAIT_S):
             pass
+
+
+def _pending(data_dir: Path) -> str:
+    """Asks the supervisor which processes it waits for; empty if it does not respond. It blocks for up to a second."""
+    try:
+        return asyncio.run(control.status(data_dir)).describe_pending()
+    except errors.SixfoldError:
+        return ""
 
 
 def _ask(ctx: typer.Context, action: control.Action, names: list[str], *, as_json: bool) -> None:
@@ -177,20 +187,26 @@ class Starting:
     """Shows the progress of `sixfold up` on a console.
 
     Calls the constructor's callback `started` when all processes are ready or have failed. Implements
-    `supervisor.Watch`. Use it as a context manager.
+    `supervisor.Watch`. Use it as a context manager. With `is_detached`, the parent process shows the waits.
     """
 
-    def __init__(self, console: Console, *, started: Callable[[SystemStatus], None]) -> None:
+    def __init__(self, console: Console, *, started: Callable[[SystemStatus], None], is_detached: bool = False) -> None:
         self._console = console
         self._started = started
         self._live: Live | None = None
         self._states: dict[str, str] = {}
         self._up = False
+        self._is_detached = is_detached
+        self._wait = Wait("starting the system")
+        self._reporting = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
         if self._console.is_terminal:
             self._live = Live(Spinner("dots", "opening the bus"), console=self._console, transient=True)
             self._live.start()
+        elif not self._is_detached:
+            self._reporting.enter_context(progress.reporting())
+            self._reporting.enter_context(self._wait)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -198,6 +214,7 @@ class Starting:
 
     def changed(self, status: SystemStatus) -> None:
         """Called when a process has changed its state."""
+        self._wait.update(status.describe_pending())
         if self._live is not None:
             ready = sum(process.state == "running" for process in status.processes)
             spinner = Spinner("dots", f"{ready} of {len(status.processes)} processes ready")
@@ -213,6 +230,8 @@ class Starting:
         self._end_live()
         self._up = True
         self._started(status)
+        if not self._is_detached:
+            self._console.print("the system runs until Ctrl-C or `sixfold down`", highlight=False)
 
     def stopping(self) -> None:
         """Called when the system is asked to stop."""
@@ -225,6 +244,7 @@ class Starting:
         self._console.print(f"{escape(name)} {state}{tail}", highlight=False, soft_wrap=True)
 
     def _end_live(self) -> None:
+        self._reporting.close()
         if self._live is not None:
             self._live.stop()
             self._live = None
@@ -294,7 +314,7 @@ def up(
         return
     if not detach:
         _print_warnings(settings)
-    base.run(_up(settings, known, server, as_json=as_json or detach))
+    base.serve(_up(settings, known, server, as_json=as_json or detach, is_detached=detach))
 
 
 def _print_warnings(settings: plan.Settings) -> None:
@@ -307,10 +327,16 @@ def _print_warnings(settings: plan.Settings) -> None:
 
 
 async def _up(
-    settings: plan.Settings, known: capability.Catalog, server: spawn.ForkServer | None, *, as_json: bool
+    settings: plan.Settings,
+    known: capability.Catalog,
+    server: spawn.ForkServer | None,
+    *,
+    as_json: bool,
+    is_detached: bool,
 ) -> None:
     logs.to_file(settings.data_dir / logs.FOLDER / f"{supervisor.NAME}.log", process=supervisor.NAME)
-    with Starting(output.errors, started=lambda status: _started(status, settings, as_json=as_json)) as watch:
+    on_started = functools.partial(_started, settings=settings, as_json=as_json)
+    with Starting(output.errors, started=on_started, is_detached=is_detached) as watch:
         running = supervisor.Supervisor(settings, known, watch=watch, first=server)
         loop = asyncio.get_running_loop()
 
@@ -377,13 +403,13 @@ def _detach(settings: plan.Settings, *, as_json: bool) -> None:
     """
     log = settings.data_dir / logs.FOLDER / "up.log"
     log.parent.mkdir(exist_ok=True, mode=0o700)
-    errors = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-    os.write(errors, _HEAD)  # if the disk is full, the system's output could not be written either
+    log_descriptor = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+    os.write(log_descriptor, _HEAD)  # if the disk is full, the system's output could not be written either
     reading, writing = os.pipe()
     if not (child := os.fork()):
         os.setsid()
         os.dup2(writing, 1)
-        os.dup2(errors, _STDERR)
+        os.dup2(log_descriptor, _STDERR)
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
         # Whoever started this command may wait until its pipes are closed.
         for descriptor in map(int, os.listdir("/dev/fd")):
@@ -395,9 +421,10 @@ def _detach(settings: plan.Settings, *, as_json: bool) -> None:
         output.errors_redirected()
         return
     os.close(writing)
-    os.close(errors)
+    os.close(log_descriptor)
     _print_warnings(settings)
-    with os.fdopen(reading, "rb") as pipe, output.errors.status("starting the system"):
+    wait = Wait("starting the system", lambda: _pending(settings.data_dir) or "loading the code and opening the bus")
+    with os.fdopen(reading, "rb") as pipe, progress.reporting(), wait:
         line = pipe.readline()
     if not line:
         code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])

@@ -23,6 +23,7 @@ from sixfold.cli import base, completion, functions, output
 from sixfold.errors import SixfoldError, UsageError
 from sixfold.function import DERIVED
 from sixfold.topics import Plan, Step
+from sixfold.waits import Wait
 
 # Reads a topic from a start to its current end, or continuously.
 
@@ -405,7 +406,11 @@ def tail(
 
     Example:  sixfold tail git.pushed --from latest --follow
     """
-    base.run(_tail(ctx, topic, start, count, follow=follow or start == "latest", as_json=as_json))
+    follow = follow or start == "latest"
+    with Wait(
+        f"waiting for new events of {topic}; stop with Ctrl-C" if follow else f"reading {topic}", is_endless=follow
+    ):
+        base.run(_tail(ctx, topic, start, count, follow=follow, as_json=as_json))
 
 
 async def _tail(ctx: typer.Context, topic: str, start: str, count: int | None, *, follow: bool, as_json: bool) -> None:

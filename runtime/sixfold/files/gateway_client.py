@@ -8,12 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Generator
 from pathlib import Path
+from typing import Any
 
 import httpx
 
 from sixfold import clock as clocks
 from sixfold import sigv4
 from sixfold.files import credentials
+from sixfold.waits import Wait
 
 REGION = "local"
 SERVICE = "sixfold"
@@ -39,6 +41,15 @@ class Signature(httpx.Auth):
             )
         )
         yield request
+
+
+class WaitingClient(httpx.AsyncClient):
+    """An HTTP client for the gateway whose requests are declared as waits, so that a command can show them."""
+
+    async def send(self, request: httpx.Request, **options: Any) -> httpx.Response:
+        """Sends `request` and returns the response."""
+        with Wait(f"waiting for the gateway at {self.base_url}", f"{request.method} {request.url.path}"):
+            return await super().send(request, **options)
 
 
 class OperatorSignature(Signature):

@@ -178,6 +178,7 @@ class Child:
             restarts=self._restarts,
             reason=self._reason,
             log=str(self._log or ""),
+            crashes=0 if self.was_killed else self._failures,
         )
 
     async def start(self, *, crashes_max: int | None = None) -> None:

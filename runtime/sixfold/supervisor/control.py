@@ -18,13 +18,18 @@ import msgspec
 import structlog
 
 from sixfold import errors
+from sixfold.waits import Wait
 
 Action = Literal["start", "stop", "remove", "plan", "status", "down"]
 """`plan` adds the processes that are new since the start to the list, without starting them."""
 
 FOLDER = "run"
 SOCKET = "control.sock"
+CRASHES_MAX = 3
+"""After this many crashes in a row, a command stops waiting for a process. The supervisor continues to restart it."""
 _REPLY_BYTES_MAX = 1 << 20
+_STATUS_S = 1.0
+"""Time limit of `status`, and the interval at which a slow request calls it."""
 
 
 class NoSystemError(errors.UsageError):
@@ -50,6 +55,16 @@ class ProcessStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Reason of its last end."""
     log: str = ""
     """Path of its log file."""
+    crashes: int = 0
+    """How often it has ended in a row; 0 if a signal killed it the last time."""
+
+    def problem(self) -> str:
+        """Returns why the process will not work without help, and what to do; empty if it runs or may run soon."""
+        if self.state == "stopped" and self.reason:  # without a reason, its turn to start has not come
+            return f"the process {self.name} is stopped; start it with `sixfold start {self.name}`"
+        if self.state in ("waiting", "starting") and self.crashes >= CRASHES_MAX:
+            return f"the process {self.name} crashes repeatedly ({self.reason}); see `sixfold logs {self.name}`"
+        return ""
 
 
 class SystemStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -60,6 +75,22 @@ class SystemStatus(msgspec.Struct, frozen=True, kw_only=True):
     gateway_url: str
     data_dir: str
     processes: tuple[ProcessStatus, ...] = ()
+
+    def problem(self, name: str) -> str:
+        """Returns the problem of the process `name`, or of one `name.*` if all of those have one; otherwise empty."""
+        exact = [process for process in self.processes if process.name == name]
+        selected = exact or [process for process in self.processes if process.name.startswith(f"{name}.")]
+        problems = [process.problem() for process in selected]
+        return problems[0] if problems and all(problems) else ""
+
+    def describe_pending(self) -> str:
+        """Describes the processes that are starting, stopping or waiting for a restart; empty if there are none."""
+        pending = [process for process in self.processes if process.state not in ("running", "stopped")]
+        if not pending:
+            return ""
+        first = max(pending, key=lambda process: process.crashes)
+        text = f"{first.name} has crashed ({first.reason})" if first.crashes else f"{first.name} is {first.state}"
+        return text if len(pending) == 1 else f"{len(pending)} processes are pending; {text}"
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True):
@@ -103,8 +134,8 @@ async def request(
     For the action "stop", it returns when the processes have ended; for "start", when they are ready. Raises UsageError
     if no system is running or a name is unknown, and ControlError if the request failed.
     """
-    status = await ask(data_dir, action, names, timeout_s=timeout_s)
-    states = {process.name: process.state for process in status.processes}
+    system = await ask(data_dir, action, names, timeout_s=timeout_s)
+    states = {process.name: process.state for process in system.processes}
     return {name: states[name] for name in matching(names, list(states))}
 
 
@@ -113,17 +144,44 @@ async def ask(data_dir: Path, action: Action, names: Sequence[str] = (), *, time
 
     Raises UsageError if no system runs or a name is unknown, and ControlError if the action fails or times out.
     """
+    wait = Wait(f"waiting for the supervisor ({action})")
+    explaining = asyncio.create_task(_explain(data_dir, wait))
     try:
-        async with asyncio.timeout(timeout_s):
-            reply = await _exchange(data_dir, Request(action=action, names=tuple(names)))
+        with wait:
+            async with asyncio.timeout(timeout_s):
+                reply = await _exchange(data_dir, Request(action=action, names=tuple(names)))
     except TimeoutError:
         raise ControlError(
             f"the system did not complete {action} {' '.join(names)} within {timeout_s:g} s; see `sixfold "
             "status` and `sixfold logs`"
         ) from None
+    finally:
+        explaining.cancel()
     if reply.system is None:
         raise errors.UsageError(reply.error) if reply.usage else ControlError(reply.error)
     return reply.system
+
+
+async def status(data_dir: Path) -> SystemStatus:
+    """Returns the system's status within a second. Raises NoSystemError and ControlError."""
+    try:
+        async with asyncio.timeout(_STATUS_S):
+            reply = await _exchange(data_dir, Request(action="status"))
+    except TimeoutError:
+        raise ControlError("the supervisor does not respond") from None
+    if reply.system is None:
+        raise ControlError(reply.error)
+    return reply.system
+
+
+async def _explain(data_dir: Path, wait: Wait) -> None:
+    """Keeps the reason of a slow request up to date, until it is cancelled."""
+    while True:
+        await asyncio.sleep(_STATUS_S)
+        try:
+            wait.update((await status(data_dir)).describe_pending())
+        except errors.SixfoldError as error:
+            wait.update(str(error))
 
 
 async def remove(data_dir: Path, name: str) -> None:

@@ -26,6 +26,7 @@ from sixfold.supervisor import control, entrypoint, spawn
 from sixfold.supervisor.child import Child, State
 from sixfold.supervisor.plan import ProcessSpec
 from sixfold.telemetry import logs
+from sixfold.waits import Wait
 
 DETACHED = "run"
 """Name of the lock and the log of functions in the background."""
@@ -80,7 +81,8 @@ async def stop_detached(data_dir: Path) -> bool:
                         "functions by hand"
                     ) from None
                 os.kill(pid, signal.SIGTERM)
-            await asyncio.to_thread(fcntl.flock, file, fcntl.LOCK_SH)  # `Child` kills functions that do not end
+            with Wait("stopping the functions of `sixfold run --detach`", "they finish their current events"):
+                await asyncio.to_thread(fcntl.flock, file, fcntl.LOCK_SH)  # `Child` kills functions that do not end
             return True
     return False
 
@@ -197,6 +199,8 @@ async def _until_stopped(
                     if each.reason:  # others may still be starting
                         raise control.ControlError(f"{each.name} does not start: {each.reason}; see {each.log}")
                 detached()
+            else:
+                structlog.get_logger().info("waiting for events; stop with Ctrl-C", action="waiting")
             tasks.append(asyncio.gather(*(child.until(State.STOPPED) for child in children)))
             await asyncio.wait([asked, tasks[-1]], return_when=asyncio.FIRST_COMPLETED)
         return 0 if stopping.is_set() else 1

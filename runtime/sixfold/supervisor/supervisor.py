@@ -23,14 +23,13 @@ from sixfold.supervisor import control, entrypoint, forkserver, formats, listene
 from sixfold.supervisor.child import Child, Event, Policy
 from sixfold.supervisor.control import ControlServer
 from sixfold.telemetry import logs
+from sixfold.waits import Wait
 
 NAME = "supervisor"
 BUS_WAIT_S = 30.0
 """Timeout for the bus at the start of `sixfold up`."""
 START_WAIT_S = 60.0
 """Processes that are not ready after this time are reported. Retries continue."""
-CRASHES_MAX = 3
-"""After this many crashes, `sixfold start` fails with the reason. The supervisor continues to restart the process."""
 _OWN_VARIABLES = ("SIXFOLD_DATA_DIR", "SIXFOLD_BUS", "SIXFOLD_APP")
 
 
@@ -128,7 +127,7 @@ class Supervisor:
         if not all(name in self._children for name in names):
             await self.plan()
         chosen = control.matching(names, list(self._children))
-        await asyncio.gather(*(self._children[name].start(crashes_max=CRASHES_MAX) for name in chosen))
+        await asyncio.gather(*(self._children[name].start(crashes_max=control.CRASHES_MAX) for name in chosen))
 
     async def stop(self, names: Sequence[str]) -> None:
         """Stops the processes that `names` select. Returns when they have ended. Raises UsageError for an unknown name."""
@@ -196,8 +195,10 @@ class Supervisor:
         """
         former = system_file.read(self._settings.data_dir)
         for name in former.processes if former else ():
-            async with entrypoint.locked(self._settings.data_dir, name, self._clock, wait_s=entrypoint.LOCK_WAIT_S):
-                continue
+            lock = entrypoint.locked(self._settings.data_dir, name, self._clock, wait_s=entrypoint.LOCK_WAIT_S)
+            with Wait(f"waiting for {name} of the previous system to end"):
+                async with lock:
+                    continue
 
     def _changed(self, child: Child) -> None:
         data_dir = self._settings.data_dir
@@ -233,7 +234,7 @@ class Supervisor:
             async with asyncio.timeout(START_WAIT_S):
                 for stage in sorted({child.spec.stage for child in self._children.values()}):
                     await asyncio.gather(
-                        *(child.start() for child in self._children.values() if child.spec.stage == stage)
+                        *(_try_start(child) for child in self._children.values() if child.spec.stage == stage)
                     )
         # If a stage does not get ready, later ones are started anyway and wait for it themselves.
         for child in self._children.values():
@@ -245,6 +246,12 @@ class Supervisor:
             await asyncio.gather(*(child.stop() for child in self._children.values() if child.spec.stage == stage))
         for child in list(self._children.values()):
             await child.close()
+
+
+async def _try_start(child: Child) -> None:
+    """Starts a process. Returns when it is ready, or has crashed so often that waiting is useless."""
+    with contextlib.suppress(control.ControlError):
+        await child.start(crashes_max=control.CRASHES_MAX)
 
 
 def fork_server(settings: plan.Settings) -> spawn.ForkServer | None:

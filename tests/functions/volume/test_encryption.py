@@ -343,7 +343,7 @@ async def test_rotate_key_does_not_wait_for_a_copy_whose_rotation_failed() -> No
     state = VolumeKeysReplied(volume="default", copy="a1", request_id="", left_files=1, error="denied")
     found = [key_commands.CopyKeys(copy="a1", answers=True, state=state, error=state.error)]
     process = mock.Mock(clock=mock.Mock(sleep=mock.AsyncMock(side_effect=AssertionError("it waits"))))
-    assert await key_commands._finished(process, mock.Mock(), found, quiet=True) == found
+    assert await key_commands._finished(process, mock.Mock(), found) == found
 
 
 ALIAS = "alias/volume"

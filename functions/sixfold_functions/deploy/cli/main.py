@@ -10,7 +10,7 @@ import secrets
 import subprocess
 import sys
 import tempfile
-from collections.abc import AsyncGenerator, Callable, Iterable
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -22,6 +22,7 @@ from sixfold.bus import Start
 from sixfold.cli import base, output
 from sixfold.errors import SixfoldError, UsageError
 from sixfold.process import Process
+from sixfold.waits import Wait
 from sixfold_events.types.deploy import DeploymentChanged, DeploymentRequested, DeploymentTargetChanged, Step
 from sixfold_functions.deploy import catalog, client, model, plan
 from sixfold_functions.deploy.cli import alarms, groups, instances, shared, traffic
@@ -442,17 +443,27 @@ async def follow_changes(
     The callback `take` is called with each change of the deployment or of one of its instances.
     """
 
+    pending = PendingWork(deployment, await client.last_seen(process))
+    outcome = f"The deployment continues afterwards; follow it with `sixfold deploy watch {deployment.deployment_id}`"
+    wait = Wait(f"waiting for deployment {deployment.deployment_id}", needs="functions", outcome=outcome)
+
+    def on_change(change: Change) -> None:
+        pending.apply(change)
+        wait.update(pending.describe())
+        take(change)
+
     async def pass_on(changes: AsyncGenerator[DeploymentTargetChanged, None]) -> None:
         async with contextlib.aclosing(changes):
             async for change in changes:
-                take(change)
+                on_change(change)
 
     ended = deployment.status in model.ENDED
     targets = asyncio.create_task(pass_on(client.target_changes(process, deployment, follow=not ended)))
     try:
         if not ended:
-            take(deployment)
-            deployment = await _until_ended(process, deployment, take)
+            on_change(deployment)
+            with wait:
+                deployment = await _until_ended(process, deployment, on_change)
         if deployment.targets:
             await targets
     finally:
@@ -487,6 +498,36 @@ def hint(deployment: DeploymentChanged) -> str:
             f"with `sixfold deploy continue {name}`"
         )
     return deployment.reason
+
+
+class PendingWork:
+    """Tracks what a running deployment waits for. `seen_at_ms` has the last contact of each instance's agent."""
+
+    def __init__(self, deployment: DeploymentChanged, seen_at_ms: Mapping[str, int]) -> None:
+        self._deployment = deployment
+        self._seen_at_ms = seen_at_ms
+        self._instances: dict[str, str] = {}
+        """What each instance in progress waits for."""
+
+    def apply(self, change: Change) -> None:
+        if isinstance(change, DeploymentChanged):
+            self._deployment = change
+        elif change.status != model.IN_PROGRESS:
+            self._instances.pop(change.instance, None)
+        elif change.step is not None:
+            self._instances[change.instance] = f"{change.instance} is at {change.step.lifecycle_event}"
+        elif change.message:
+            self._instances[change.instance] = f"{change.instance} {change.message}"
+        else:
+            seen_at_ms = self._seen_at_ms.get(change.instance)
+            contact = f"last seen {shared.when(seen_at_ms)} UTC" if seen_at_ms else "it has never connected"
+            self._instances[change.instance] = f"no report from the agent of {change.instance} ({contact})"
+
+    def describe(self) -> str:
+        if not self._instances:
+            return hint(self._deployment) or f"it is {self._deployment.status}"
+        oldest, *others = self._instances.values()
+        return f"{oldest}, and {len(others)} more instances are in progress" if others else oldest
 
 
 class Lines:

@@ -17,6 +17,7 @@ from rich.table import Table
 from sixfold.cli import base, output
 from sixfold.errors import SixfoldError, UsageError
 from sixfold.process import Process
+from sixfold.waits import Wait
 from sixfold_events.types.deploy import DeployCatalogChanged, TrafficChangeRequested
 
 if TYPE_CHECKING:
@@ -206,10 +207,11 @@ def reload_balancer(ctx: typer.Context, name: BalancerName, as_json: output.Json
         before, deadline_s = (await balancer.read(process.data_dir)).pid, process.clock.monotonic() + service.START_S
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGHUP)
-        while (told := await _described(process, balancer))["pid"] in (before, None):
-            if process.clock.monotonic() > deadline_s:
-                raise SixfoldError(f"no new HAProxy process has started; see `sixfold logs {wanted}`")
-            await process.clock.sleep(_POLL_S)
+        with Wait("waiting for the new HAProxy process", needs=wanted):
+            while (told := await _described(process, balancer))["pid"] in (before, None):
+                if process.clock.monotonic() > deadline_s:
+                    raise SixfoldError(f"no new HAProxy process has started; see `sixfold logs {wanted}`")
+                await process.clock.sleep(_POLL_S)
         return told
 
     told = _run(ctx, reload)

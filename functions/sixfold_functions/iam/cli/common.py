@@ -19,6 +19,7 @@ from sixfold import errors
 from sixfold.cli import base, output
 from sixfold.files import credentials, system_file
 from sixfold.gateway.aws import account
+from sixfold.waits import Wait
 
 
 class IamError(errors.SixfoldError):
@@ -58,7 +59,8 @@ async def _call(ctx: typer.Context, method: str, given: Mapping[str, Any]) -> di
         return answer
 
     try:
-        answer = await asyncio.to_thread(ask)
+        with Wait(f"waiting for the gateway at {recorded.gateway_url}"):
+            answer = await asyncio.to_thread(ask)
     except ClientError as error:
         told = error.response.get("Error", {})
         raise IamError(told.get("Code", "Unknown"), told.get("Message", "")) from error

@@ -16,6 +16,7 @@ from rich.markup import escape
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.cli import base, output
+from sixfold.waits import Wait
 from sixfold_events import Event
 from sixfold_events.types.kms import AuditCheckpointed, AuditRecordAppended
 from sixfold_functions.kms.audit import entries, proofs
@@ -109,20 +110,21 @@ async def _wait_for_checkpoints(ctx: typer.Context) -> Trail:
     wanted = _sizes(await from_log(ctx))
     clock = clocks.SystemClock()
     deadline = clock.monotonic() + WAIT_S
-    while True:
-        trail = await from_log(ctx)
-        signed = dict.fromkeys(wanted, 0)
-        for each in trail.checkpoints:
-            signed[each.chain] = max(signed.get(each.chain, 0), each.size)
-        if all(signed[chain] >= size for chain, size in wanted.items()):
-            return trail
-        if clock.monotonic() > deadline:
-            raise errors.SixfoldError(
-                f"no checkpoint includes the calls of {WAIT_S:g} s ago; check that `sixfold status` shows no errors, and "
-                "that the root key is unsealed (`sixfold kms status`)"
-            )
-        output.errors.print("waiting for the next checkpoint (up to a minute) …", markup=False)
-        await clock.sleep(LOOK_S)
+    async with base.process(ctx):  # it fails if no function can sign a checkpoint
+        with Wait("waiting up to a minute for the next checkpoint", needs="functions"):
+            while True:
+                trail = await from_log(ctx)
+                signed = dict.fromkeys(wanted, 0)
+                for each in trail.checkpoints:
+                    signed[each.chain] = max(signed.get(each.chain, 0), each.size)
+                if all(signed[chain] >= size for chain, size in wanted.items()):
+                    return trail
+                if clock.monotonic() > deadline:
+                    raise errors.SixfoldError(
+                        f"no checkpoint includes the calls of {WAIT_S:g} s ago; check that `sixfold status` shows no errors, and "
+                        "that the root key is unsealed (`sixfold kms status`)"
+                    )
+                await clock.sleep(LOOK_S)
 
 
 def _sizes(trail: Trail) -> dict[str, int]:
@@ -228,7 +230,8 @@ def tail(
             finally:
                 await follower.close()
 
-    base.run(run())
+    with Wait("waiting for new calls; stop with Ctrl-C" if follow else "reading the audit trail", is_endless=follow):
+        base.run(run())
 
 
 @app.command()

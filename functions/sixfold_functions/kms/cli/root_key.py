@@ -17,6 +17,7 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.cli import base, output
 from sixfold.files import private_files
+from sixfold.waits import Wait
 from sixfold_functions.kms import epochs
 from sixfold_functions.root_key import file_format, root_key, unseal_secrets, vault
 from sixfold_functions.root_key.seals.key_file import NAME, CredentialSeal, KeyFileSeal
@@ -156,7 +157,8 @@ def seal(ctx: typer.Context, as_json: output.JsonOption = False) -> None:
         private_files.write_new(marker, b"")
         unseal_secrets.drop(data_dir)
         unseal_secrets.drop(data_dir, unseal_secrets.SHARES)
-        await clocks.SystemClock().sleep(vault.LOOK_S)  # after this time, all processes have noticed
+        with Wait("waiting until all processes have deleted their keys"):
+            await clocks.SystemClock().sleep(vault.LOOK_S)
 
     base.run(run())
     output.show(
@@ -267,7 +269,8 @@ def _credentials() -> Path | None:
 def _secret(path: Path | None, prompt: str, what: str, *, again: bool = False) -> str:
     if path is not None:
         return root_key.read_line(path, what)
-    return str(typer.prompt(prompt, hide_input=True, confirmation_prompt=again))
+    with Wait(""):
+        return str(typer.prompt(prompt, hide_input=True, confirmation_prompt=again))
 
 
 def _shares(data_dir: Path, files: list[Path] | None) -> tuple[str, ...]:
@@ -277,7 +280,8 @@ def _shares(data_dir: Path, files: list[Path] | None) -> tuple[str, ...]:
     """
     before = unseal_secrets.held(data_dir, unseal_secrets.SHARES).decode().split()
     now = [root_key.read_line(path, "share") for path in files or ()]
-    return (*before, *(now or [str(typer.prompt("Share", hide_input=True))]))
+    with Wait(""):
+        return (*before, *(now or [str(typer.prompt("Share", hide_input=True))]))
 
 
 def _hand_out(seal: Seal, folder: Path | None, *, as_json: bool) -> None:

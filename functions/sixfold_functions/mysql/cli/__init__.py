@@ -16,8 +16,10 @@ from rich.text import Text
 
 from sixfold import errors
 from sixfold.cli import base, output
+from sixfold.cli.progress import reporting
 from sixfold.process import Process
 from sixfold.supervisor import control
+from sixfold.waits import Wait
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions.mysql import client, election, engine, keys, topics
 from sixfold_functions.mysql.cli import backups, creation, protect, rows
@@ -125,9 +127,9 @@ async def _change(
         primary = client.primary_of(await client.servers_of(process, former))
         for server in sorted(database.servers, key=lambda server: bool(primary and primary.server == server)):
             if (each := f"mysql.server.{name}.{server}") in running:
-                with creation.progress(f"restarting server {server}"):
+                with Wait(f"restarting server {server}"):
                     await control.ask(process.data_dir, "stop", [each])
-                    await control.ask(process.data_dir, "start", [each], timeout_s=creation.START_S)
+                    await creation.start_processes(process, database, [each])
 
 
 @app.command()
@@ -210,7 +212,7 @@ def promote(
 
     async def ask() -> str:
         async with base.process(ctx) as process:
-            with creation.progress("handing over"):
+            with Wait("handing over"):
                 return await client.promote(process, await topics.definition(process, name), server)
 
     primary = base.run(ask())
@@ -251,7 +253,8 @@ def shell(
 
     content = base.run(options())
     try:
-        programs = engine.programs()
+        with reporting():
+            programs = engine.programs()
     except errors.SixfoldError as error:
         output.fail(error)
     with keys.memory_file(content) as descriptor:
@@ -280,11 +283,12 @@ def delete(
         topics.check_name(name)  # an empty name would select the only database
         async with base.process(ctx) as process:
             bus, database = process.require_bus(), await topics.definition(process, name)
-            if not yes and not typer.confirm(f"Delete the database {database.name} with all its data?", err=True):
-                raise errors.UsageError("nothing was deleted")
+            with Wait(""):
+                if not yes and not typer.confirm(f"Delete the database {database.name} with all its data?", err=True):
+                    raise errors.UsageError("nothing was deleted")
             await protect.release(process, database, force=force)
             await topics.define(process, msgspec.structs.replace(database, deleted=True))
-            with creation.progress("stopping its processes"), contextlib.suppress(control.NoSystemError):
+            with Wait("stopping its processes"), contextlib.suppress(control.NoSystemError):
                 names = await creation.processes(process, database.name)
                 await creation.remove_processes(process, {f"mysql.endpoint.{database.name}"} & set(names))
                 with contextlib.suppress(errors.SixfoldError):  # the last seconds stay restorable too

@@ -14,6 +14,7 @@ from sixfold import capability, clock, errors
 from sixfold.cli import base, output
 from sixfold.process import Process
 from sixfold.supervisor import control
+from sixfold.waits import Wait
 from sixfold_events.types.mysql import DatabaseBackupChecked, DatabaseDefined
 from sixfold_functions.mysql import keys, topics
 from sixfold_functions.mysql.backup import cycle, snapshots
@@ -139,10 +140,10 @@ def snapshot(ctx: typer.Context, name: Name = "", as_json: output.JsonOption = F
         async with base.process(ctx) as process:
             database = await topics.definition(process, name)
             secrets = await keys.unlock(process, database, wait=False)
-            with output.errors.status("backing up the last commits") as status:
+            with Wait(f"checking the backup of {database.name}", "backing up the last commits") as wait:
                 with contextlib.suppress(volumes.ObjectDamagedError):  # the check reports what it cannot restore
                     await volumes.Backup(process, database.volume).update()
-                result = await cycle.run(process, database, secrets, status.update)
+                result = await cycle.run(process, database, secrets, wait.update)
             if result.error:
                 raise DatabaseError(f"the check of {database.name} failed: {result.error}")
             return await _backups_of(process, database)
@@ -176,7 +177,7 @@ def retain(
             )
             if database != former:
                 await topics.define(process, database)
-                with creation.progress("restarting its backup"), contextlib.suppress(control.NoSystemError):
+                with Wait("restarting its backup"), contextlib.suppress(control.NoSystemError):
                     if (service := f"mysql.backup.{database.name}") in await creation.processes(process, database.name):
                         await control.ask(process.data_dir, "stop", [service])
                         await control.ask(process.data_dir, "start", [service])
@@ -248,14 +249,14 @@ def _make(
                 **{field: getattr(source, field) for field in _INHERITED},
             )
             secrets = await keys.unlock(process, source, wait=False)
-            with creation.progress(f"backing up the last commits of {source.name}"):
+            with Wait(f"backing up the last commits of {source.name}"):
                 await (_complete(process, source) if shared else _cover(process, source, at_ms))
             await _check_time(process, source, at_ms)
             if new in existing:  # what an interrupted command has left
                 await volumes.delete_volume(bus, process.data_dir, existing[new].volume)
             # After a crash from here on, the next database with this name gets another volume.
             await topics.define(process, msgspec.structs.replace(database, deleted=True))
-            with creation.progress("making its volume"):
+            with Wait("making its volume"):
                 made = await volumes.Backup(process, source.volume).restore(database.volume, at_ms, shared=shared)
             await creation.start(process, database)
             if not as_json:

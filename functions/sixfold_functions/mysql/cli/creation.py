@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import string
 import subprocess
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Sequence
 from typing import Annotated
 
 import msgspec
@@ -16,10 +15,11 @@ from rich.table import Table
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.cli import base, output
+from sixfold.cli import base, output, progress
 from sixfold.files import private_files
 from sixfold.process import Process
 from sixfold.supervisor import control
+from sixfold.waits import Wait
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions.iam.client import operator_credentials
 from sixfold_functions.kms import client as kms
@@ -31,6 +31,7 @@ KMS_KEY = "alias/mysql"
 FIRST_PORT = 3306
 START_S = 600.0
 """Time limit for the start of a database. A server may have to apply much of the log."""
+_WATCH_S = 0.25
 
 Name = Annotated[str, typer.Argument(help="Name of the database; not needed if there is only one.", metavar="[NAME]")]
 Replicas = Annotated[
@@ -59,17 +60,10 @@ class Access(msgspec.Struct, frozen=True, kw_only=True):
     """The path of the option file for `mariadb --defaults-file=…`."""
 
 
-@contextlib.contextmanager
-def progress(text: str) -> Iterator[None]:
-    """Shows `text` with a spinner, in a terminal."""
-    with output.errors.status(text):
-        yield
-
-
 def prepare(ctx: typer.Context) -> None:
     """Makes sure that MariaDB is installed and that Sixfold is running. Exits the command if either step fails."""
     try:
-        with progress("looking for MariaDB; fetching it from Debian's packages takes about a minute, once"):
+        with progress.reporting():
             engine.programs()
     except errors.SixfoldError as error:
         output.fail(error)
@@ -147,10 +141,37 @@ async def start(process: Process, database: DatabaseDefined) -> None:
     """Stores `database`, starts its processes in the running system, and waits for its primary."""
     await topics.define(process, database)
     began_ms = clocks.now_ms(process.clock)
-    with progress(f"starting database {database.name}"):
-        await control.ask(process.data_dir, "plan")
-        await control.ask(process.data_dir, "start", await processes(process, database.name), timeout_s=START_S)
-        await client.wait_for_primary(process, database, timeout_s=START_S, since_ms=began_ms)
+    await control.ask(process.data_dir, "plan")
+    await start_processes(process, database, await processes(process, database.name))
+    await client.wait_for_primary(process, database, timeout_s=START_S, since_ms=began_ms)
+
+
+async def start_processes(process: Process, database: DatabaseDefined, names: Sequence[str]) -> None:
+    """Starts the processes `names` of `database`, and waits until they are ready.
+
+    Raises DatabaseError as soon as one of these servers fails again and again, and ControlError if a process crashes.
+    """
+    process_names = {server: f"mysql.server.{database.name}.{server}" for server in database.servers}
+    starting = {server for server, name in process_names.items() if name in names}
+
+    async def watch_servers() -> None:
+        while True:
+            servers = [report for report in await client.servers_of(process, database) if report.server in starting]
+            for report in servers:
+                if client.is_failing(report) and report.at_ms >= began_ms:
+                    raise client.failing_error(database, report)
+            wait.update(client.describe(servers))
+            await process.clock.sleep(_WATCH_S)
+
+    async def start_all() -> None:
+        await control.ask(process.data_dir, "start", names, timeout_s=START_S)
+
+    with Wait(f"starting database {database.name}") as wait:
+        for report in await client.servers_of(process, database):
+            if report.failures and report.server in starting:  # the cause may be fixed, so try again immediately
+                await control.ask(process.data_dir, "stop", [process_names[report.server]])
+        began_ms = clocks.now_ms(process.clock)
+        await member.first(start_all(), watch_servers())
 
 
 async def remove_processes(process: Process, names: Collection[str]) -> None:

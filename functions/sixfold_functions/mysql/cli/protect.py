@@ -30,6 +30,7 @@ from sixfold.cli import base, output
 from sixfold.files import private_files
 from sixfold.files.lock import FileLock, LockHeldError
 from sixfold.process import Process
+from sixfold.waits import Wait
 from sixfold_events.types.mysql import DatabaseDefined, DatabaseServerReported, ExternalPrimary
 from sixfold_functions.mysql import client, election, engine, keys, protect, topics
 from sixfold_functions.mysql.backup import snapshots
@@ -92,7 +93,7 @@ def protect_server(
         topics.check_name(name or DEFAULT_NAME)
         server = _server_of(address, user, ca_file)
         password = _password(password_file, user)
-        with creation.progress("looking for MariaDB; fetching it from Debian's packages takes about a minute, once"):
+        with Wait("looking for MariaDB; fetching it from Debian's packages takes about a minute, once"):
             version = engine.programs().version("mariadbd")
     except errors.SixfoldError as error:
         output.fail(error)
@@ -146,7 +147,7 @@ def _password(path: Path | None, user: str) -> str:
 async def _examine(
     server: ExternalPrimary, password: str, version: str
 ) -> tuple[list[protect.Check], protect.State | None]:
-    with creation.progress("checking the server"):
+    with Wait("checking the server"):
         async with protect.connected(server, password) as connection:
             return await protect.examine(connection, version)
 
@@ -265,7 +266,7 @@ async def _wait_for_recorder(
     process: Process, database: DatabaseDefined, server: ExternalPrimary, password: str
 ) -> None:
     """Waits until the process that records the binlog of `server` is connected and has all transactions up to now."""
-    with creation.progress("waiting for the recorder"):
+    with Wait("waiting for the recorder"):
         async with protect.connected(server, password) as connection:
             wanted = binlog.parse_gtid((await protect.read_state(connection)).position)
             async for recorder in _reports(process, database):
@@ -290,12 +291,12 @@ async def _first_snapshot(
         raise errors.UsageError(f"another command dumps the server of {database.name}; wait for it") from None
     copy = engine.Engine(engine.programs(), folder, secrets, process.clock)
     try:
-        with output.errors.status("starting a MariaDB for the first snapshot") as status:
+        with Wait("creating the first snapshot", "starting a MariaDB") as wait:
             with copy.replacing() as data:
                 await copy.install(data)
             await copy.start(options=[_LARGE])
-            await _load(copy, secrets, server, password, lambda size: status.update(f"dumping: {size / 1e6:,.0f} MB"))
-            status.update("storing the first snapshot")
+            await _load(copy, secrets, server, password, lambda size: wait.update(f"dumping: {size / 1e6:,.0f} MB"))
+            wait.update("storing it")
             async with protect.connected(server, password) as connection:
                 last = binlog.parse_gtid((await protect.read_state(connection)).position)
             if (await protect.read_log(Log(process, database.volume, secrets), await copy.gtid(), last))[1]:
@@ -375,7 +376,7 @@ async def release(process: Process, database: DatabaseDefined, *, force: bool) -
     if (server := database.external) is None:
         return
     try:
-        with creation.progress("turning semi-synchronous commits off"):
+        with Wait("turning semi-synchronous commits off"):
             _, password, _ = _login(server, await keys.unlock(process, database, wait=False))
             async with protect.connected(server, password) as connection, protect.answering():
                 await connection.execute(RELEASE)

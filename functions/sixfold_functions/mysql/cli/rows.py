@@ -17,6 +17,7 @@ from sixfold.bus import validation
 from sixfold.cli import base, output
 from sixfold.process import Process
 from sixfold.supervisor import control
+from sixfold.waits import Wait
 from sixfold_events.types.mysql import DatabaseDefined, RowSubscription, TableProgress
 from sixfold_functions.mysql import keys, topics
 from sixfold_functions.mysql.cli import creation
@@ -86,7 +87,7 @@ def add(
             raise errors.UsageError(f"--output {file}: expected a new file in an existing folder")
         async with base.process(ctx) as process:
             found = await topics.definition(process, database)
-            with creation.progress(f"subscribing {table}"):
+            with Wait(f"subscribing {table}"):
                 return await _add(process, found, _name(found, table), topic, as_string or [], snapshot=snapshot)
 
     added = base.run(run())

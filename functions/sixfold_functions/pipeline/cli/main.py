@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import sys
 import uuid
 from collections.abc import Awaitable, Callable
@@ -15,6 +16,7 @@ from rich.live import Live
 from sixfold import errors
 from sixfold.cli import base, output
 from sixfold.process import Process
+from sixfold.waits import Wait
 from sixfold_events.types.pipeline import ActionReported, PipelineSignalled
 from sixfold_functions.pipeline import client, model
 from sixfold_functions.pipeline.build import logs as build_logs
@@ -85,6 +87,17 @@ async def _current(process: Process, execution: Execution) -> Execution:
     return found
 
 
+def _execution_wait(execution: Execution) -> Wait:
+    return Wait(
+        f"waiting for {view.name_of(execution)}", needs="functions", outcome="The execution continues afterwards"
+    )
+
+
+def _running_actions(execution: Execution) -> str:
+    names = [run.name for run in execution.runs if run.status == model.IN_PROGRESS]
+    return f"in progress: {', '.join(names)}" if names else f"it is {execution.phase.value}"
+
+
 def _show(ctx: typer.Context, get: Callable[[Process], Awaitable[Execution]], *, follow: bool, as_json: bool) -> None:
     """Prints the execution that `get` returns; with `follow`, updates it until it ends."""
 
@@ -92,8 +105,10 @@ def _show(ctx: typer.Context, get: Callable[[Process], Awaitable[Execution]], *,
         async with base.process(ctx) as process:
             execution = await _current(process, await get(process))
             known = await client.history(process)
-            with Live(console=output.errors if as_json else output.console, auto_refresh=False, transient=True) as live:
+            live = Live(console=output.errors if as_json else output.console, auto_refresh=False, transient=True)
+            with live, _execution_wait(execution) as wait:
                 while follow and execution.phase in model.ACTIVE:
+                    wait.update(_running_actions(execution))
                     live.update(view.tree(_view(process, known, execution)), refresh=True)
                     await process.clock.sleep(LOOK_S)
                     execution = await _current(process, execution)
@@ -111,8 +126,9 @@ async def _chosen(process: Process, which: str, commit: str, *, wait: bool) -> E
 
     known = await client.history(process)
     if commit and wait and _find(known, which, fits) is None:
-        with output.errors.status(f"waiting for an execution of {commit[:12]}"):
+        with Wait(f"waiting for an execution of {commit[:12]}", needs="functions") as waiting:
             while _find(await client.history(process), which, fits) is None:
+                waiting.update(known.pipeline(which.partition("/")[0]).ignored or "no push of it has arrived")
                 await process.clock.sleep(LOOK_S)
     found = _found(known, which, fits, commit and f"for commit {commit}")
     if not commit and which == found.pipeline and (ignored := known.pipeline(which).ignored):
@@ -210,12 +226,18 @@ def logs(
     """
 
     async def read() -> Execution:
-        async with base.process(ctx) as process, asyncio.TaskGroup() as printers:
+        async with (
+            base.process(ctx) as process,
+            contextlib.AsyncExitStack() as waiting,
+            asyncio.TaskGroup() as printers,
+        ):
             found, begun = await _chosen(process, execution, commit, wait=follow), set[str]()
             names = [each.name for stage in found.declaration.stages for each in stage.actions]
             if action is not None and action not in {*names, *(each.name for each in found.runs)}:
                 raise errors.UsageError(f"{view.name_of(found)} has no action {action!r}; expected {', '.join(names)}")
+            wait = waiting.enter_context(_execution_wait(found))
             while True:
+                wait.update(_running_actions(found))
                 for run in found.runs:
                     is_build = found.action_of(run).provider in model.BUILD_PROVIDERS
                     if is_build and run.id not in begun and action in (None, run.name):

@@ -6,7 +6,6 @@ Add the Typer `app` to its parent without a name, so that these are direct subco
 from __future__ import annotations
 
 import enum
-import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -16,6 +15,7 @@ from rich.table import Table
 from sixfold.cli import base, output
 from sixfold.errors import UsageError
 from sixfold.files import system_file
+from sixfold.waits import Wait
 
 if TYPE_CHECKING:
     from sixfold_functions.pipeline.connections.connection import Connection
@@ -40,7 +40,7 @@ def _described(ctx: typer.Context, found: Connection) -> dict[str, Any]:
 
 def _token_in(file: Path) -> str:
     try:
-        with sys.stdin.buffer if file == Path("-") else file.open("rb") as opened:
+        with base.standard_input() if file == Path("-") else file.open("rb") as opened:
             return opened.read(_TOKEN_BYTES_MAX).decode(errors="replace").strip()
     except OSError as error:
         output.fail(UsageError(f"--token-file: {file} cannot be read: {error.strerror}"))
@@ -73,7 +73,7 @@ def connect(
 
     async def work() -> dict[str, Any]:
         async with base.process(ctx) as process:
-            with output.errors.status(f"Fetching {output.literal(remote)}"):
+            with Wait(f"fetching {remote}"):
                 found, secrets = await connection.connect(
                     process, provider.value, remote, token, name=name, url=url, api_url=api_url, forks=forks
                 )

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import signal
-import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated, Any
 
 import msgspec
 import typer
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 from sixfold import errors
-from sixfold.cli import base, output
+from sixfold.cli import base, output, progress
 from sixfold.supervisor import control
+from sixfold.waits import Wait
 from sixfold_functions.volume import client, discovery
 from sixfold_functions.volume.cli import backups as backup_commands
 from sixfold_functions.volume.cli import keys, nodes, records, retention, snapshots, status
@@ -37,7 +36,6 @@ app.command()(retention.trim)
 app.command()(retention.retain)
 
 VolumeOption = Annotated[str, typer.Option("--volume", help="Name of the volume.")]
-PROGRESS_FROM = 2 * record_commands.PART_RECORDS_MAX
 STORAGE = "volume.storage."
 """Prefix of the names of storage processes."""
 
@@ -67,7 +65,7 @@ def append(
         output.fail(error)
     if skip >= len(records):
         output.fail(errors.UsageError(f"--skip {skip} skips all {len(records)} records"))
-    done, seconds = base.run(_append(ctx, volume, record_commands.parts(records, skip=skip), timeout, quiet=as_json))
+    done, seconds = base.run(_append(ctx, volume, record_commands.parts(records, skip=skip), timeout))
     if as_json or not done.error:
         output.show(
             {**msgspec.structs.asdict(done), "seconds": seconds},
@@ -91,7 +89,8 @@ def _records(data: str | None, file: Path | None, count: int | None, size: int) 
         return (f"{number:020d} ".encode().ljust(size, b".")[:size] for number in range(count))
     assert file is not None
     try:
-        raw = sys.stdin.buffer.read() if str(file) == "-" else file.read_bytes()
+        with progress.reporting(), base.standard_input() if str(file) == "-" else file.open("rb") as opened:
+            raw = opened.read()
     except OSError as error:
         output.fail(errors.UsageError(f"cannot read {file}: {error.strerror}"))
     lines = raw.splitlines()
@@ -113,22 +112,20 @@ def _interrupted() -> asyncio.Event:
 
 
 async def _append(
-    ctx: typer.Context, name: str, parts: list[record_commands.Part], timeout_s: float, *, quiet: bool
+    ctx: typer.Context, name: str, parts: list[record_commands.Part], timeout_s: float
 ) -> tuple[record_commands.Appended, float]:
     total = sum(len(part.records) for part in parts)
-    columns = TextColumn("appending"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn()
-    hidden = quiet or total < PROGRESS_FROM
     async with base.process(ctx) as process:
         bus = process.require_bus()
         started = process.clock.monotonic()
-        with Progress(*columns, console=output.errors, transient=True, disable=hidden) as progress:
-            task = progress.add_task("appending", total=total)
+        counts: list[int] = []
+        with Wait(f"appending to volume {name}", lambda: f"{sum(counts):,} of {total:,} records are durable"):
             async with client.VolumeClient(bus, registry=process.registry, clock=process.clock, volume=name) as volume:
                 done = await record_commands.append(
                     volume,
                     parts,
                     timeout_s=timeout_s,
-                    progress=lambda count: progress.advance(task, count),
+                    progress=counts.append,
                     stopping=_interrupted(),
                 )
         return done, process.clock.monotonic() - started
@@ -214,7 +211,7 @@ def replace(
 
     Example:  sixfold volume replace a2
     """
-    done, note = base.run(_replace(ctx, volume, copy, undo=undo, timeout_s=timeout, wait=not no_wait, quiet=as_json))
+    done, note = base.run(_replace(ctx, volume, copy, undo=undo, timeout_s=timeout, wait=not no_wait))
     if note and not as_json:
         output.errors.print(note)
     output.show(done, as_json=as_json, render=lambda: _replaced(done))
@@ -233,9 +230,8 @@ def _replaced(done: nodes.Replaced) -> str:
 
 
 async def _replace(
-    ctx: typer.Context, name: str, copy: str, *, undo: bool, timeout_s: float, wait: bool, quiet: bool
+    ctx: typer.Context, name: str, copy: str, *, undo: bool, timeout_s: float, wait: bool
 ) -> tuple[nodes.Replaced, str]:
-    columns = TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn()
     async with base.process(ctx) as process:
         bus = process.require_bus()
         async with client.VolumeClient(bus, registry=process.registry, clock=process.clock, volume=name) as volume:
@@ -245,18 +241,25 @@ async def _replace(
                 return begun, note
             if note:
                 output.errors.print(note)
-            with Progress(*columns, console=output.errors, transient=True, disable=quiet) as progress:
-                task = progress.add_task(f"filling {begun.replacement}", total=None)
+            with Wait(
+                f"filling {begun.replacement}", outcome=_replaced(begun), needs=_node_process(name, begun)
+            ) as filling:
 
                 def look(state: VolumeState) -> None:
                     held = {each.copy: each.complete_lsn for each in state.copies}
-                    progress.update(task, total=state.durable_lsn, completed=held.get(begun.replacement, 0))
+                    filling.count(held.get(begun.replacement, 0), state.durable_lsn, "records")
 
                 try:
                     return await nodes.watch(volume, begun, clock=process.clock, progress=look), ""
                 except asyncio.CancelledError:  # Ctrl-C
                     output.errors.print(_replaced(begun))
                     raise
+
+
+def _node_process(name: str, begun: nodes.Replaced) -> str:
+    """Returns the supervised process that a replacement needs; empty if that is not known."""
+    is_known = name == placement.DEFAULT_VOLUME and not begun.undone
+    return f"{STORAGE}{begun.replacement}" if is_known else ""
 
 
 async def _start_process(ctx: typer.Context, name: str, copy: str) -> str:

@@ -9,7 +9,6 @@ from typing import Annotated
 
 import msgspec
 import typer
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Column, Table
 
 from sixfold import clock, errors
@@ -17,6 +16,7 @@ from sixfold import clock as clocks
 from sixfold.cli import base, output
 from sixfold.files import object_store
 from sixfold.process import Process
+from sixfold.waits import Wait
 from sixfold_functions.volume import discovery, settings
 from sixfold_functions.volume.backup import archive, keys, object_format, restore, snapshots, uploader
 from sixfold_functions.volume.backup import verify as backup_verify
@@ -155,13 +155,13 @@ def verify(
 
     Example:  sixfold volume verify --deep
     """
-    found = base.run(_verify(ctx, url(ctx, source), volume, deep=deep, quiet=as_json))
+    found = base.run(_verify(ctx, url(ctx, source), volume, deep=deep))
     output.show(found, as_json=as_json, render=lambda: _verified(found))
     if found.findings:
         raise typer.Exit(1)
 
 
-async def _verify(ctx: typer.Context, url: str, volume: str, *, deep: bool, quiet: bool) -> backup_verify.Verified:
+async def _verify(ctx: typer.Context, url: str, volume: str, *, deep: bool) -> backup_verify.Verified:
     kept = archive.Archive(object_store.open_store(url), volume)
     locked = bool(await asyncio.to_thread(kept.store.names, archive.KEYS))
     async with contextlib.AsyncExitStack() as stack:
@@ -174,24 +174,20 @@ async def _verify(ctx: typer.Context, url: str, volume: str, *, deep: bool, quie
             raise archive.BackupError(f"{kept.url} has no backup of volume {volume}; existing backups: {there}")
         if not deep or process is None:
             return found
-        copies, findings = await _compared(process, kept, quiet=quiet)
+        copies, findings = await _compared(process, kept)
     return msgspec.structs.replace(found, copies=copies, findings=[*found.findings, *findings])
 
 
-async def _compared(
-    process: Process, kept: archive.Archive, *, quiet: bool
-) -> tuple[list[str], list[backup_verify.Finding]]:
+async def _compared(process: Process, kept: archive.Archive) -> tuple[list[str], list[backup_verify.Finding]]:
     """Compares the backup with all storage nodes. Returns the nodes that replied, and the differences."""
     bus, registry = process.require_bus(), process.registry
-    columns = TextColumn("comparing {task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn()
     async with NodeClient(bus, registry=registry, clock=process.clock, volume=kept.volume) as reader:
         members = (await discovery.load(bus, registry, kept.volume))[0].membership
         reader.use(members)
-        with Progress(*columns, console=output.errors, transient=True, disable=quiet) as progress:
-            tasks = {copy: progress.add_task(copy, total=None) for copy in members.members}
+        with Wait("comparing the backup with the storage nodes") as wait:
 
             def moved(copy: str, lsn: int, last_lsn: int) -> None:
-                progress.update(tasks[copy], completed=lsn, total=last_lsn)
+                wait.count(lsn, last_lsn, f"records of {copy}")
 
             compared, findings = await backup_verify.compare(bus, kept, members.members, reader, registry, moved)
     if not compared:
@@ -244,13 +240,13 @@ def rotate(
 
     Example:  sixfold volume rotate-backup-key --reencrypt
     """
-    done = base.run(_rotate(ctx, url(ctx, source), volume, reencrypt=reencrypt, quiet=as_json))
+    done = base.run(_rotate(ctx, url(ctx, source), volume, reencrypt=reencrypt))
     output.show(done, as_json=as_json, render=lambda: _said(done, reencrypt=reencrypt))
     if done.left:
         raise typer.Exit(1)
 
 
-async def _rotate(ctx: typer.Context, url: str, volume: str, *, reencrypt: bool, quiet: bool) -> Rotated:
+async def _rotate(ctx: typer.Context, url: str, volume: str, *, reencrypt: bool) -> Rotated:
     kept = archive.Archive(object_store.open_store(url), volume)
     await asyncio.to_thread(kept.refresh)
     if not kept.chain.last_lsn:
@@ -260,7 +256,7 @@ async def _rotate(ctx: typer.Context, url: str, volume: str, *, reencrypt: bool,
     async with base.process(ctx) as process:
         await keys.unlock(process, kept, chosen)
         key = await keys.rotate(process, kept, chosen, reencrypt=reencrypt)
-        rewritten, left = await _rewrite(process, kept, quiet=quiet) if reencrypt else (0, [])
+        rewritten, left = await _rewrite(process, kept) if reencrypt else (0, [])
     return Rotated(
         volume=volume,
         url=kept.url,
@@ -271,22 +267,19 @@ async def _rotate(ctx: typer.Context, url: str, volume: str, *, reencrypt: bool,
     )
 
 
-async def _rewrite(process: Process, kept: archive.Archive, *, quiet: bool) -> tuple[int, list[str]]:
+async def _rewrite(process: Process, kept: archive.Archive) -> tuple[int, list[str]]:
     rewritten, left = 0, list[str]()
-    columns = TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn()
-    with Progress(*columns, console=output.errors, transient=True, disable=quiet) as progress:
-        task = progress.add_task("waiting until all processes have loaded the key", total=None)
+    with Wait("re-encrypting the backup", "waiting until all processes have loaded the key") as wait:
         await process.clock.sleep(HEARD_S)
         stale = await asyncio.to_thread(_stale, kept)
-        progress.update(task, description="re-encrypting", total=len(stale))
-        for piece in stale:
+        for done, piece in enumerate(stale):
+            wait.count(done, len(stale), "objects")
             try:
                 await asyncio.to_thread(uploader.rewrite, kept, piece)
                 rewritten += 1
             except (object_format.ObjectDamagedError, KeyMissingError, object_store.StoreError) as error:
                 left.append(f"{kept.volume}/{piece.name}: {error}")
-            progress.advance(task)
-        progress.update(task, description="re-encrypting snapshots", total=None)
+        wait.update("snapshots")
         for snapshot in (await asyncio.to_thread(snapshots.catalog, kept)).snapshots:
             try:
                 rewritten += await asyncio.to_thread(_rewrite_snapshot, kept, snapshot)

@@ -10,12 +10,12 @@ import msgspec
 import typer
 from rich.console import Group, RenderableType
 from rich.filesize import decimal
-from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Table
 from rich.text import Text
 
 from sixfold.cli import base, output
 from sixfold.process import Process
+from sixfold.waits import Wait
 from sixfold_events.types.volume import VolumeKeysReplied
 from sixfold_functions.volume import discovery, topics
 from sixfold_functions.volume.errors import VolumeError
@@ -75,7 +75,7 @@ def rotate(
 
     Example:  sixfold volume rotate-key --reencrypt
     """
-    found = base.run(_ask(ctx, volume, names, rotate=True, reencrypt=reencrypt, wait=wait and reencrypt, quiet=as_json))
+    found = base.run(_ask(ctx, volume, names, rotate=True, reencrypt=reencrypt, wait=wait and reencrypt))
     output.show(found, as_json=as_json, render=lambda: _drawn(found))
     failed = [each for each in found if each.error or (wait and reencrypt and each.state and each.state.left_files)]
     if failed:
@@ -96,7 +96,6 @@ async def _ask(
     rotate: bool,
     reencrypt: bool,
     wait: bool,
-    quiet: bool = False,
 ) -> list[CopyKeys]:
     async with base.process(ctx) as process:
         bus = process.require_bus()
@@ -108,7 +107,7 @@ async def _ask(
         async with reader:
             asked = (_one(reader, copy, rotate=rotate, reencrypt=reencrypt) for copy in copies)
             found = list(await asyncio.gather(*asked))
-            return await _finished(process, reader, found, quiet=quiet) if wait else found
+            return await _finished(process, reader, found) if wait else found
 
 
 async def _one(reader: NodeClient, copy: str, *, rotate: bool = False, reencrypt: bool = False) -> CopyKeys:
@@ -119,19 +118,17 @@ async def _one(reader: NodeClient, copy: str, *, rotate: bool = False, reencrypt
     return CopyKeys(copy=copy, answers=True, state=state, error=state.error)
 
 
-async def _finished(process: Process, reader: NodeClient, found: list[CopyKeys], *, quiet: bool) -> list[CopyKeys]:
+async def _finished(process: Process, reader: NodeClient, found: list[CopyKeys]) -> list[CopyKeys]:
     """Waits until each storage node in `found` has re-encrypted its files or reports a problem.
 
     Returns their states.
     """
     total = _left(found)
-    columns = TextColumn("re-encrypting"), BarColumn(), DownloadColumn(), TimeRemainingColumn()
-    with Progress(*columns, console=output.errors, transient=True, disable=quiet or not total) as progress:
-        task = progress.add_task("re-encrypting", total=total)
+    with Wait("re-encrypting") as wait:
         while any(map(_is_reencrypting, found)):
             await process.clock.sleep(LOOK_S)
             found = [each if each.error else await _one(reader, each.copy) for each in found]
-            progress.update(task, completed=max(total - _left(found), 0))
+            wait.count(max(total - _left(found), 0), total, "bytes")
     return found
 
 

@@ -9,7 +9,6 @@ from typing import Annotated
 
 import msgspec
 import typer
-from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Table
 
 from sixfold import clock as clocks
@@ -18,6 +17,7 @@ from sixfold.bus.base import LATEST, Record, TopicPartition
 from sixfold.cli import base as base_module
 from sixfold.cli import output
 from sixfold.process import Process
+from sixfold.waits import Wait
 from sixfold_events.types.volume import VolumeScrubReported, VolumeScrubRequested
 from sixfold_functions.volume import discovery, topics
 from sixfold_functions.volume.client import VolumeClient
@@ -170,7 +170,7 @@ def scrub(
 
     Example:  sixfold volume scrub a1
     """
-    results = base_module.run(_scrub(ctx, volume, names or ["all"], quiet=as_json))
+    results = base_module.run(_scrub(ctx, volume, names or ["all"]))
     output.show(results, as_json=as_json, render=lambda: _table(results))
     bad = [result for result in results if result.state in ("damaged", "no answer")]
     if bad:
@@ -187,16 +187,14 @@ def _table(results: list[Result]) -> Table:
     return table
 
 
-async def _scrub(ctx: typer.Context, volume: str, names: list[str], *, quiet: bool) -> list[Result]:
-    columns = TextColumn("{task.description}"), BarColumn(), DownloadColumn(), TimeRemainingColumn()
+async def _scrub(ctx: typer.Context, volume: str, names: list[str]) -> list[Result]:
     async with base_module.process(ctx) as process:
         members = await _members(process, volume)
         copies = discovery.named(names, members.member_places)
-        with Progress(*columns, console=output.errors, transient=True, disable=quiet) as progress:
-            tasks = {copy: progress.add_task(copy, total=None) for copy in copies}
+        with Wait(f"scrubbing {', '.join(copies)}", "no node has replied yet") as wait:
 
             def moved(report: VolumeScrubReported) -> None:
-                progress.update(tasks[report.copy], completed=report.read_bytes, total=report.total_bytes)
+                wait.count(report.read_bytes, report.total_bytes, f"bytes of {report.copy}")
 
             said = await ask(process, copies, moved, volume=volume)
     return [result_of(copy, said.get(copy), volume) for copy in copies]

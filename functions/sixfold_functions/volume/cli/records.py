@@ -14,6 +14,7 @@ import typer
 
 from sixfold.cli import base, output
 from sixfold.errors import SixfoldError
+from sixfold.waits import Wait
 from sixfold_functions.volume import client, errors
 from sixfold_functions.volume.cli import status
 from sixfold_functions.volume.protocol import placement, sequencer
@@ -277,7 +278,8 @@ async def _follow(ctx: typer.Context, volume: str, start: int | None, count: int
                     "none of the six copies responds, so nothing is shown until they do; start them: "
                     f"{placement.starting(volume)} (or the system: sixfold up)"
                 )
-            await _until(replica, enough)
+            with Wait("waiting for new records; stop with Ctrl-C", is_endless=True):
+                await _until(replica, enough)
 
 
 async def _until(replica: VolumeReplica, stopping: asyncio.Event) -> None:

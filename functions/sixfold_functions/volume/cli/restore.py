@@ -9,13 +9,13 @@ from typing import Annotated
 
 import msgspec
 import typer
-from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 
 from sixfold import clock, errors
 from sixfold.bus.base import Bus, TopicPartition
 from sixfold.cli import base as base_module
 from sixfold.cli import output
 from sixfold.files import object_store, system_file
+from sixfold.waits import Wait
 from sixfold_functions.volume import client, discovery, disk, topics
 from sixfold_functions.volume.backup import archive, object_format, system
 from sixfold_functions.volume.backup.restore import RestoreError
@@ -75,7 +75,7 @@ def restore(
     if new != volume:
         _new(ctx, new, to, lsn, source, volume, shared=False, as_json=as_json)
         return
-    back = base_module.run(_bring_back(ctx, volume, to, lsn, backups.url(ctx, source), quiet=as_json))
+    back = base_module.run(_bring_back(ctx, volume, to, lsn, backups.url(ctx, source)))
     run = "sixfold up" if volume == placement.DEFAULT_VOLUME else f"sixfold volume serve {volume}"
     state = "comes back at its next start, when KMS runs," if back.last_lsn is None else "is back"
     said = f"volume {volume} {state} as of {clock.text(back.at_ms)}. Run it with: {run}"
@@ -83,7 +83,7 @@ def restore(
 
 
 async def _bring_back(
-    ctx: typer.Context, volume: str, to: str | None, lsn: int | None, url: str, *, quiet: bool
+    ctx: typer.Context, volume: str, to: str | None, lsn: int | None, url: str
 ) -> system.RestoredVolume:
     topics.check_name(volume)
     if lsn is not None:
@@ -91,10 +91,9 @@ async def _bring_back(
     at_ms = clock.ms(to) if to is not None else None
     kept = archive.Archive(object_store.open_store(url), volume)
     async with base_module.process(ctx) as process:
-        with _progress(quiet=quiet) as progress:
-            task = progress.add_task("restoring", total=None)
+        with Wait(f"restoring volume {volume}") as wait:
             return await system.restore_volume(
-                process, kept, at_ms, progress=lambda _, done, last: progress.update(task, completed=done, total=last)
+                process, kept, at_ms, progress=lambda _, done, last: wait.count(done, last, "records")
             )
 
 
@@ -141,11 +140,6 @@ async def _delete(ctx: typer.Context, volume: str, *, force: bool) -> None:
         await client.delete_volume(bus, data_dir, volume)
 
 
-def _progress(*, quiet: bool) -> Progress:
-    columns = TextColumn("restoring"), BarColumn(), TextColumn("LSN {task.completed}"), TimeRemainingColumn()
-    return Progress(*columns, console=output.errors, transient=True, disable=quiet)
-
-
 def clone(
     ctx: typer.Context,
     new: backups.New,
@@ -187,9 +181,7 @@ def _new(
             raise errors.UsageError(f"{new} is the source volume; choose another name for the new one")
     except errors.UsageError as error:
         output.fail(error)
-    made = base_module.run(
-        _make_whole(ctx, new, at_ms, lsn, backups.url(ctx, source), volume, shared=shared, quiet=as_json)
-    )
+    made = base_module.run(_make_whole(ctx, new, at_ms, lsn, backups.url(ctx, source), volume, shared=shared))
     output.show(made, as_json=as_json, render=lambda: _said(made))
 
 
@@ -211,10 +203,9 @@ async def _make_whole(
     volume: str,
     *,
     shared: bool,
-    quiet: bool,
 ) -> Made:
     try:
-        return await _make(ctx, new, at_ms, lsn, url, volume, shared=shared, quiet=quiet)
+        return await _make(ctx, new, at_ms, lsn, url, volume, shared=shared)
     except object_format.ObjectDamagedError as error:
         which = f"--volume {volume} --from {url}"
         raise RestoreError(f"{error}. For the restorable times, see: sixfold volume verify {which}") from error
@@ -229,21 +220,19 @@ async def _make(
     volume: str,
     *,
     shared: bool,
-    quiet: bool,
 ) -> Made:
     async with base_module.process(ctx) as process:
         started = process.clock.monotonic()
         backup = Backup(process, volume, url)
         if shared and at_ms is None:
             await backup.update()
-        with _progress(quiet=quiet or shared) as progress:
-            task = progress.add_task("restoring", total=None)
+        with Wait(f"restoring volume {new}") as wait:
             made = await backup.restore(
                 new,
                 at_ms,
                 shared=shared,
                 lsn=lsn,
-                progress=lambda done, last_lsn: progress.update(task, completed=done, total=last_lsn),
+                progress=lambda done, last_lsn: wait.count(done, last_lsn, "records"),
             )
         return Made(
             volume=new,

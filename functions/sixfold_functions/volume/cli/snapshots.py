@@ -11,11 +11,11 @@ from typing import Annotated
 
 import typer
 from rich.markup import escape
-from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Column, Table
 
 from sixfold import clock, errors
 from sixfold.cli import base, output
+from sixfold.waits import Wait
 from sixfold_functions.volume.backup.snapshots import PART_BYTES, Snapshot, SnapshotError
 from sixfold_functions.volume.cli.backups import From
 from sixfold_functions.volume.protocol import placement
@@ -37,11 +37,6 @@ async def _opened(ctx: typer.Context, volume: str, url: str | None) -> AsyncIter
         yield Snapshots(process, volume, url)
 
 
-def _progress(*, quiet: bool) -> Progress:
-    columns = TextColumn("{task.description}"), BarColumn(), DownloadColumn(), TimeRemainingColumn()
-    return Progress(*columns, console=output.errors, transient=True, disable=quiet)
-
-
 @app.command()
 def put(
     ctx: typer.Context,
@@ -59,11 +54,12 @@ def put(
 
     async def chunks() -> AsyncIterator[bytes]:
         try:
-            with await asyncio.to_thread(file.open, "rb") as opened, _progress(quiet=as_json) as progress:
-                task = progress.add_task("storing", total=os.fstat(opened.fileno()).st_size or None)
+            with await asyncio.to_thread(file.open, "rb") as opened, Wait(f"storing {file}") as wait:
+                stored_bytes, size_bytes = 0, os.fstat(opened.fileno()).st_size
                 while chunk := await asyncio.to_thread(opened.read, PART_BYTES):
                     yield chunk
-                    progress.advance(task, len(chunk))
+                    stored_bytes += len(chunk)
+                    wait.count(stored_bytes, size_bytes, "bytes")
         except OSError as error:
             raise errors.UsageError(f"cannot read {file}: {error.strerror}") from error
 
@@ -116,10 +112,10 @@ def get(
         async with _opened(ctx, volume, source) as snapshots:
             found = await snapshots.get(lsn)
             with os.fdopen(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as opened:
-                with _progress(quiet=as_json) as progress:
-                    task = progress.add_task("reading", total=found.size_bytes)
+                with Wait("reading the snapshot") as wait:
                     async for part in snapshots.read(found):
-                        progress.advance(task, await asyncio.to_thread(opened.write, part))
+                        await asyncio.to_thread(opened.write, part)
+                        wait.count(opened.tell(), found.size_bytes, "bytes")
                 opened.flush()
                 os.fsync(opened.fileno())
             partial.rename(file)

@@ -25,6 +25,7 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import BusError, BusUnavailableError
 from sixfold.bus.embedded import Settings, acquire, protocol, socket_path
+from sixfold.waits import Wait
 
 if TYPE_CHECKING:
     from sixfold.bus.embedded.server import Server
@@ -300,7 +301,8 @@ class BrokerConnection:
 
     async def open(self) -> None:
         """Connects to the process that owns the log. Raises BusError if none responds or the log cannot be opened."""
-        self._connection = await self._connect()
+        with Wait("opening the embedded log", f"the process that holds {self._folder}/lock has not responded yet"):
+            self._connection = await self._connect()
         self._calls.heard()
 
     async def close(self) -> None:

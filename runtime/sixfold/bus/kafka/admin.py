@@ -21,6 +21,7 @@ from sixfold.bus import validation
 from sixfold.bus.base import BusRefusedError, BusUnavailableError, TopicConflictError, TopicPartition, TopicSpec
 from sixfold.bus.kafka import auth, connection, raw_protocol, topic_config
 from sixfold.bus.kafka.settings import CONNECT_ATTEMPT_S, KafkaSettings
+from sixfold.waits import Wait
 
 _T = TypeVar("_T")
 
@@ -129,6 +130,10 @@ class TopicAdmin:
         """
         if self._client is None:
             raise errors.UsageError(f"the bus is not open while {doing}; use it inside `async with`")
+        with Wait(f"waiting for Kafka at {self._bootstrap}", doing):
+            return await self._retry(doing, request)
+
+    async def _retry(self, doing: str, request: Callable[[Any], Awaitable[_T]]) -> _T:
         deadline = self._clock.monotonic() + self._settings.request_timeout_s
         while True:
             try:

@@ -25,6 +25,7 @@ from sixfold.bus.base import (
 from sixfold.bus.kafka import admin, channel, connection, consumer, offsets, producer, rebalance, transactions
 from sixfold.bus.kafka.settings import KafkaSettings
 from sixfold.bus.kafka.state import changelog
+from sixfold.waits import Wait
 
 _CHANGES_PER_ROW = 20
 """Records of a changelog that `sample_rows` reads for each wanted row. A row may be written many times."""
@@ -56,7 +57,8 @@ class KafkaBus:
         return f"kafka://{self._bootstrap}"
 
     async def __aenter__(self) -> Self:
-        await self._admin.open()
+        with Wait(f"connecting to Kafka at {self._bootstrap}"):
+            await self._admin.open()
         return self
 
     async def __aexit__(

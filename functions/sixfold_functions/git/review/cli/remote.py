@@ -22,6 +22,7 @@ from sixfold import clock as clocks
 from sixfold import errors, sigv4
 from sixfold.cli import base, output
 from sixfold.files import credentials, system_file
+from sixfold.waits import Wait
 from sixfold_functions.git import credential_helper
 
 if TYPE_CHECKING:
@@ -107,7 +108,7 @@ class Remote:
             key.access_key, key.secret, described, request.content, "codecommit", credential_helper.REGION
         )
         try:
-            with output.errors.status("Waiting for the gateway"):
+            with Wait(f"waiting for the gateway at {self._http.base_url}"):
                 answer = await self._http.send(request)
         except httpx.TransportError as error:
             reason = str(error) or type(error).__name__
