@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import functools
 import os
 import signal
+import subprocess
 import sys
+import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Self
@@ -275,6 +276,9 @@ def up(
     detach: Annotated[
         bool, typer.Option("--detach", help="Return when the system is running; stop it with `down`.")
     ] = False,
+    dashboard: Annotated[
+        bool, typer.Option("--dashboard", help="Open the dashboard as the operator when the system is running.")
+    ] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the processes without starting them.")] = False,
     as_json: output.JsonOption = False,
 ) -> None:
@@ -293,6 +297,8 @@ def up(
         only=chosen.only,
         apps=tuple(_absolute(app) for app in chosen.apps),
     )
+    if dashboard and plan.GATEWAY.name in settings.without:
+        raise UsageError("--dashboard needs the gateway; omit --without gateway")
     zones.check(settings.bus_url)
     if zones.home_url():
         settings = plan.outside_home(settings, capability.discover())
@@ -301,7 +307,7 @@ def up(
         formats.require_readable(settings.data_dir, settings.bus_url, capability.installed(only=settings.only))
         settings.data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
         if detach:
-            _detach(settings, as_json=as_json)
+            _detach(settings, as_json=as_json, dashboard=dashboard)
         zones.prepare()
         server = supervisor.fork_server(settings)  # before a user's apps are imported
     with contextlib.redirect_stdout(sys.stderr):  # what an app prints at its import must not mix with our JSON
@@ -314,7 +320,7 @@ def up(
         return
     if not detach:
         _print_warnings(settings)
-    base.serve(_up(settings, known, server, as_json=as_json or detach, is_detached=detach))
+    base.serve(_up(settings, known, server, as_json=as_json or detach, is_detached=detach, dashboard=dashboard))
 
 
 def _print_warnings(settings: plan.Settings) -> None:
@@ -333,9 +339,15 @@ async def _up(
     *,
     as_json: bool,
     is_detached: bool,
+    dashboard: bool,
 ) -> None:
     logs.to_file(settings.data_dir / logs.FOLDER / f"{supervisor.NAME}.log", process=supervisor.NAME)
-    on_started = functools.partial(_started, settings=settings, as_json=as_json)
+
+    def on_started(status: SystemStatus) -> None:
+        _started(status, settings, as_json=as_json)
+        if dashboard and not is_detached:  # in a thread, because some browsers return only when they are closed
+            threading.Thread(target=_open_dashboard, args=(settings.data_dir, as_json), daemon=True).start()
+
     with Starting(output.errors, started=on_started, is_detached=is_detached) as watch:
         running = supervisor.Supervisor(settings, known, watch=watch, first=server)
         loop = asyncio.get_running_loop()
@@ -356,6 +368,15 @@ def _started(status: SystemStatus, settings: plan.Settings, *, as_json: bool) ->
         output.line(status)
     else:
         summarise(status, settings)
+
+
+def _open_dashboard(data_dir: Path, as_json: bool) -> None:
+    """Runs `sixfold dashboard`, which prints a sign-in link and opens it, or prints why it cannot."""
+    command = [sys.executable, "-P", "-m", "sixfold", "--data-dir", str(data_dir), "dashboard", "--operator"]
+    if as_json:
+        command.append("--json")
+    sys.stdout.flush()
+    subprocess.run(command, stdin=subprocess.DEVNULL, check=False)
 
 
 def summarise(status: SystemStatus, settings: plan.Settings) -> None:
@@ -395,7 +416,7 @@ def _absolute(app: str) -> str:
     return f"{Path(place).absolute()}{colon}{attribute}" if place.endswith(".py") else app
 
 
-def _detach(settings: plan.Settings, *, as_json: bool) -> None:
+def _detach(settings: plan.Settings, *, as_json: bool, dashboard: bool) -> None:
     """Forks, so that the system runs in the background. Returns only in the child, which has its own session.
 
     The child must print the system's status as one line of JSON. The parent waits for that line, shows it, and exits.
@@ -436,4 +457,6 @@ def _detach(settings: plan.Settings, *, as_json: bool) -> None:
     output.show(status, as_json=as_json, render=lambda: table_of(status))
     if not as_json:
         summarise(status, settings)
+    if dashboard:
+        _open_dashboard(settings.data_dir, as_json)
     raise typer.Exit

@@ -185,6 +185,17 @@ def test_the_system_restarts_after_its_supervisor_was_killed_and_stops_completel
 
 
 @pytest.mark.slow
+def test_up_detached_opens_the_dashboard(sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "of-another-system")
+    assert "needs the gateway" in sixfold.bad("up", "--dashboard", "--without", "gateway", code=2)
+    try:
+        started = sixfold.spawn("up", "--only", "iam", "--port", "0", "--detach", "--dashboard", "--json")
+        status, link = map(json.loads, started.stdout.splitlines())
+        assert link["url"].startswith(f"{status['gateway_url']}/dashboard/#ticket=")
+    finally:
+        sixfold.run("down")
+
+
 def test_up_reports_a_used_port_and_a_missing_sandbox(sixfold: Sixfold, bubblewrap_fails: None) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
