@@ -1,7 +1,11 @@
 #!/usr/bin/env bash
-# `make demo`: the demonstration on the embedded bus, on a local Kafka that is started for it and stopped after it, or
-# within compose.yaml's network on its three brokers, likewise.
-# What follows the bus's name is for examples/demo, such as --repository FOLDER.
+# `make demo`: runs examples/demo on one of three buses.
+#
+#   demo.sh [embedded]   the embedded log
+#   demo.sh kafka        a local Kafka, which is started before the demo and stopped after it
+#   demo.sh compose      the three brokers of compose.yaml, likewise; the demo runs in a container
+#
+# Further arguments go to examples/demo. Its last line is a command to paste, so this script prints nothing after it.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 python=${PYTHON:-python3}
@@ -9,12 +13,29 @@ bus=${1:-embedded}
 
 case $bus in
   embedded) exec "$python" -m examples.demo "${@:2}" ;;
-  kafka) ;;
-  compose) ;;
+  kafka | compose) ;;
   *) echo "BUS=$bus: expected embedded, kafka or compose" >&2; exit 2 ;;
 esac
 
-compose() { # by whichever there is
+# The command that runs this script again from a new shell.
+launcher="PYTHON=$(printf %q "$python") examples/demo.sh $bus"
+[ -z "${SIXFOLD_DATA_DIR:-}" ] || launcher="SIXFOLD_DATA_DIR=$(printf %q "$SIXFOLD_DATA_DIR") $launcher"
+
+report_waits() { # ACTIVITY: copies standard input, and names the activity after each five seconds of silence
+  local line status
+  while :; do
+    status=0
+    IFS= read -r -t 5 line || status=$?
+    printf %s "$line"
+    case $status in
+      0) echo ;;
+      1) exec cat ;; # the end of the input, or a timeout in bash 3
+      *) echo "    still $1 …" >&2 ;;
+    esac
+  done
+}
+
+compose() {
   if docker compose version >/dev/null 2>&1; then
     docker compose "$@"
   elif command -v podman-compose >/dev/null; then
@@ -27,39 +48,48 @@ compose() { # by whichever there is
   fi
 }
 
+wait_for_broker() { # SERVICE
+  for _ in {1..120}; do
+    compose exec -T "$1" bash -c 'exec 3<>/dev/tcp/127.0.0.1/9092' >/dev/null 2>&1 && return
+    sleep 1
+  done
+  echo "$1 does not respond after two minutes; see: docker compose logs $1" >&2
+  return 1
+}
+
 if [ "$bus" = compose ]; then
   brokers=(kafka-a kafka-b kafka-c)
   echo "Building Sixfold's image, and starting a broker in each of three zones" >&2
-  compose build functions-a >&2
-  trap 'compose stop "${brokers[@]}" >/dev/null 2>&1; echo "The brokers are stopped, their data stays; docker compose (or podman-compose) down --volumes removes it" >&2' EXIT
-  compose up --detach "${brokers[@]}" >&2
+  echo "The brokers' data is kept; delete it with: docker compose down --volumes" >&2
+  compose build functions-a | report_waits "building the image" >&2
+  trap 'compose stop "${brokers[@]}" >/dev/null 2>&1' EXIT
+  compose up --detach "${brokers[@]}" | report_waits "starting the brokers" >&2
   for broker in "${brokers[@]}"; do
-    for _ in {1..120}; do
-      compose exec -T "$broker" bash -c 'exec 3<>/dev/tcp/127.0.0.1/9092' >/dev/null 2>&1 && continue 2
-      sleep 1
-    done
-    echo "$broker does not answer after two minutes; look at: compose logs $broker" >&2
-    exit 1
+    wait_for_broker "$broker" | report_waits "waiting for $broker" >&2
   done
-  # The working copy that is pushed belongs to somebody else than the container's user, which git asks about.
-  compose run --rm --no-deps -T --volume "$PWD:/checkout:ro" --workdir /checkout \
-    -e GIT_CONFIG_COUNT=1 -e GIT_CONFIG_KEY_0=safe.directory -e 'GIT_CONFIG_VALUE_0=*' \
-    -e SIXFOLD_ZONE_SECRET_FILE= --entrypoint python3 functions-a -m examples.demo --bus kafka://kafka-a:9092,kafka-b:9092,kafka-c:9092 "${@:2}"
+  container=(--rm --no-deps -T --volume "$PWD:/checkout:ro" --workdir /checkout -e SIXFOLD_ZONE_SECRET_FILE=)
+  options=(--bus "kafka://kafka-a:9092,kafka-b:9092,kafka-c:9092" --launcher "$launcher")
+  if [ "${2:-}" = --dashboard ]; then
+    port=${SIXFOLD_PORT:-6480}
+    container+=(-p "127.0.0.1:$port:$port")
+    options+=(--host 0.0.0.0 --port "$port")
+  fi
+  compose run "${container[@]}" -e "CI=${CI:-}" --entrypoint python3 functions-a -m examples.demo "${options[@]}" "${@:2}"
   exit
 fi
 
-# The brokers' data stays, so that one can look at what the demonstration left, and the next one finds its cluster again.
-folder=${SIXFOLD_DATA_DIR:-.sixfold}/kafka
-if kill -0 "$(cat "$folder/broker-1/pid" 2>/dev/null)" 2>/dev/null; then
-  echo "Using the local Kafka of $folder, which runs already" >&2
+# The broker's data is kept, for the dashboard and for the next run.
+directory=${SIXFOLD_DATA_DIR:-.sixfold}/kafka
+if kill -0 "$(cat "$directory/broker-1/pid" 2>/dev/null)" 2>/dev/null; then
+  echo "Using the local Kafka that is running in $directory" >&2
 else
-  echo "Starting a local Apache Kafka in $folder (the first time fetches its jars)" >&2
-  trap 'tests/kafka/local stop "$folder"; echo "The local Kafka is stopped; start it again: tests/kafka/local start $folder" >&2' EXIT
+  echo "Starting a local Apache Kafka in $directory (the first run fetches its jars)" >&2
+  trap 'tests/kafka/local stop "$directory"' EXIT
 fi
-bootstrap=$(KAFKA_QUICK=1 tests/kafka/local start "$folder" --parent $$)
+bootstrap=$(KAFKA_QUICK=1 tests/kafka/local start "$directory" --parent $$ | report_waits "starting Kafka")
 
-# In the background, so that a signal to this script alone reaches it; Ctrl-C reaches both by itself.
-"$python" -m examples.demo --bus "kafka://$bootstrap" "${@:2}" &
+# In the background, so that this script can forward SIGTERM. Ctrl-C reaches both processes anyway.
+"$python" -m examples.demo --bus "kafka://$bootstrap" --launcher "$launcher" "${@:2}" &
 demo=$!
 trap 'kill -TERM "$demo"' TERM
 trap : INT

@@ -21,7 +21,6 @@ from tests.support import browser as browsers
 from tests.support import npm
 from tests.support.browser import Browser
 
-from sixfold import clock as clocks
 from sixfold.files import credentials
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.asyncio(loop_scope="module")]
@@ -74,7 +73,7 @@ async def visit(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Visit
             yield Visit(scene, browser, link.partition("#")[0], Path(os.environ.get("SCREENSHOTS", folder)))
     finally:
         await scene.tree.stop()
-        await system.end_processes(lambda: system.deployed_under(scene.tree.data_dir), clocks.SystemClock())
+        await system.stop_deployed_services(scene.tree.data_dir)
 
 
 async def test_the_first_view_is_small_and_leaves_no_ticket_in_the_address(visit: Visit) -> None:

@@ -1,117 +1,313 @@
-"""`make demo` as a user starts it: what it shows, how it fails, and that it always leaves the machine as it was."""
+"""`make demo` as a user starts it: what it shows and skips, how it fails, and that it leaves no process."""
 
 from __future__ import annotations
 
 import asyncio
-import json
+import contextlib
+import fcntl
 import os
+import re
+import shutil
 import signal
 import sys
-from collections.abc import AsyncIterator, Sequence
+from asyncio.subprocess import DEVNULL, PIPE, STDOUT
+from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
-from subprocess import DEVNULL, PIPE
+from typing import NamedTuple
 
+import httpx
 import pytest
-from examples.demo import steps, system
+from examples.demo import context, data_directory, steps, system
+from tests.conftest import missing
 from tests.support import leftovers
 from tests.support.checkout import ROOT, Checkout
 from tests.support.tree import Tree
+from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(480)]
+from sixfold.bus import BusUnavailableError
+from sixfold.supervisor import entrypoint, supervisor
+
+pytestmark = pytest.mark.timeout(480)
+WITHOUT_PROC = "from examples.demo import __main__, system; system.PROC /= 'absent'; __main__.app()"
 
 
-async def run(
-    data_dir: Path, checkout: Path, *options: str, script: str = "", ctrl_c_at: Sequence[str] = ()
-) -> tuple[int, str, str]:
-    """Runs examples/demo, or the script behind `make demo`. Returns its exit code, its output and its errors."""
-    program = [str(ROOT / "examples" / "demo.sh"), script] if script else [sys.executable, "-m", "examples.demo"]
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith("SIXFOLD_")}
-    other_bus = "kafka://127.0.0.1:1"  # of some other system of the user's
-    environment = {**inherited, "SIXFOLD_DATA_DIR": str(data_dir), "SIXFOLD_BUS": other_bus, "PYTHON": sys.executable}
-    command = [*program, "--repository", str(checkout), *options]
-    demo = await asyncio.create_subprocess_exec(
-        *command, cwd=ROOT, env=environment, stdin=DEVNULL, stdout=PIPE, stderr=PIPE
-    )
-    assert demo.stderr is not None
-    for text in ctrl_c_at:
-        await demo.stderr.readuntil(text.encode())
-        demo.send_signal(signal.SIGINT)
-    out, errors = await demo.communicate()
-    assert b"Traceback" not in errors
-    return await demo.wait(), out.decode(), errors.decode()
+class Run(NamedTuple):
+    """A finished run of the demo."""
+
+    exit_code: int
+    output: str
+    """Standard output and standard error."""
+
+    def result(self, step: steps.Step) -> str:
+        """Returns the last line that `step` has printed."""
+        section = self.output.partition(f"] {step.title}\n")[2].partition("\n\n")[0]
+        return section.splitlines()[-1].strip()
+
+    @property
+    def skipped(self) -> list[steps.Step]:
+        return [step for step in steps.STEPS if self.result(step).startswith("skipped: ")]
+
+    @property
+    def last_line(self) -> str:
+        return self.output.splitlines()[-1]
+
+
+class Machine:
+    """A user's machine with a source archive of Sixfold: no `.git`, and a space in its path."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.source = directory / "source archive"
+        for name in ("examples", "tests/kafka"):
+            shutil.copytree(ROOT / name, self.source / name)
+        shutil.copy(ROOT / "pipeline.yaml", self.source)
+        self.data_dir = self.source / ".sixfold" / "demo"
+        unwanted = ("SIXFOLD_", "DISPLAY", "WAYLAND_DISPLAY", "BROWSER")
+        self.environment = {name: value for name, value in os.environ.items() if not name.startswith(unwanted)}
+        self.environment["CI"] = ""
+
+    def remove_programs(self, *names: str) -> None:
+        """Takes programs off the PATH, and empties the cache of fetched ones."""
+        bin_directory = self.directory / "bin"
+        bin_directory.mkdir()
+        for program in Path("/usr/bin").iterdir():
+            if program.name not in names:
+                (bin_directory / program.name).symlink_to(program)
+        cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "sixfold"
+        (self.directory / "cache" / "sixfold").mkdir(parents=True)
+        for kafka_jars in cache.glob("kafka-*"):
+            (self.directory / "cache" / "sixfold" / kafka_jars.name).symlink_to(kafka_jars)
+        self.environment |= {"PATH": str(bin_directory), "XDG_CACHE_HOME": str(self.directory / "cache")}
+
+    async def run(self, *command: str, ctrl_c_at: Sequence[str] = ()) -> Run:
+        """Runs `command`, by default the script behind `make demo`. Presses Ctrl-C after each text in `ctrl_c_at`."""
+        variables = {"PYTHON": sys.executable, "SIXFOLD_BUS": "kafka://127.0.0.1:1"}  # the bus of another system
+        demo = await asyncio.create_subprocess_exec(
+            *(command or ["examples/demo.sh"]),
+            cwd=self.source,
+            env=self.environment | variables,
+            stdin=DEVNULL,
+            stdout=PIPE,
+            stderr=STDOUT,
+        )
+        assert demo.stdout is not None
+        output = b""
+        for text in ctrl_c_at:
+            output += await demo.stdout.readuntil(text.encode())
+            demo.send_signal(signal.SIGINT)
+        output += await demo.stdout.read()
+        assert b"Traceback" not in output, output.decode()
+        return Run(await demo.wait(), output.decode())
+
+    @contextlib.asynccontextmanager
+    async def open_dashboard(self, command: str) -> AsyncIterator[httpx.AsyncClient]:
+        """Pastes `command` into a new shell and signs in with the printed link. Presses Ctrl-C after the block."""
+        shell = await asyncio.create_subprocess_shell(
+            command, cwd=self.source, env=self.environment, stdin=DEVNULL, stdout=PIPE, start_new_session=True
+        )
+        assert shell.stdout is not None
+        try:
+            await shell.stdout.readuntil(b"as the operator:\n")
+            url, ticket = (await shell.stdout.readline()).decode().strip().split("#ticket=")
+            async with httpx.AsyncClient(base_url=f"{url}api/", trust_env=False, timeout=60) as client:
+                session = await client.post("session", headers={"Authorization": f"Bearer {ticket}"})
+                client.headers["Authorization"] = f"Bearer {session.raise_for_status().json()['token']}"
+                yield client
+        finally:
+            os.killpg(shell.pid, signal.SIGINT)
+            await shell.communicate()
+
+    async def assert_no_process_is_left(self, deadline_s: float = 0.0) -> None:
+        await leftovers.none_left(self.directory, deadline_s)
+
+
+async def wait_for_text(dashboard: httpx.AsyncClient, page: str, text: str) -> None:
+    """Waits until a page of the dashboard contains `text`."""
+
+    async def has_text() -> bool:
+        async with dashboard.stream("GET", f"pages/{page}") as response:
+            async for line in response.aiter_lines():
+                if '"page"' in line:
+                    return text in line
+        return False
+
+    await eventually(has_text, f"the page {page} shows {text!r}", every_s=0.5)
 
 
 @pytest.fixture
-async def checkout(tmp_path: Path) -> AsyncIterator[Checkout]:
-    """What is pushed; where the test fails, what it left behind is ended."""
-    yield await Checkout(tmp_path / "checkout").make()
+def machine(tmp_path: Path) -> Iterator[Machine]:
+    yield Machine(tmp_path)
     system.kill_processes(leftovers.processes_of(tmp_path))
 
 
-async def test_a_run_shows_every_step_and_leaves_no_process(tmp_path: Path, checkout: Checkout) -> None:
-    commit = await checkout.git("rev-parse", "HEAD")
-    code, out, errors = await run(tmp_path / "data", checkout.folder, "--json")
-    assert code == 0, errors
-    lines = json.loads(out)
-    assert [line["step"] for line in lines] == [step.title for step in steps.STEPS]
-    assert lines[3]["what"] == f"revision {commit[:12]} answers on i-1, i-2, i-3"
-    assert lines[4]["what"].endswith("requests during the release, none failed")
-    await leftovers.none_left(tmp_path)
+@pytest.fixture
+def git() -> None:
+    if shutil.which("git") is None:
+        missing("git is not installed")
 
 
-async def test_a_failing_hook_is_the_reason_and_leaves_no_process(tmp_path: Path, checkout: Checkout) -> None:
+@pytest.mark.slow
+async def test_every_step_passes_and_the_last_line_opens_the_dashboard(machine: Machine) -> None:
+    run = await machine.run()
+    assert run.exit_code == 0, run.output
+    await machine.assert_no_process_is_left()
+    if run.skipped:
+        missing("; ".join(run.result(step) for step in run.skipped))
+    assert '{"product": "cocoa", "revenue_cents": 1600}' in run.output
+    assert "requests during the release, none failed" in run.result(steps.RELEASE)
+    assert re.search(r"after [\d.]+ s; it has all [\d,]+ acknowledged rows", run.result(steps.FAILOVER))
+    async with machine.open_dashboard(run.last_line) as dashboard:
+        await wait_for_text(dashboard, "functions", "add-revenue")
+        await wait_for_text(dashboard, "functions?name=add-revenue&tab=state", "1600")
+        await wait_for_text(dashboard, "dead-letters", "juice has no price")
+        await wait_for_text(dashboard, "deployments", "web-service")
+        await wait_for_text(dashboard, "databases", "shop")
+    await machine.assert_no_process_is_left()
+
+
+@pytest.mark.slow
+async def test_steps_whose_programs_are_missing_are_skipped_and_the_others_run(machine: Machine) -> None:
+    machine.remove_programs("git", "apt-get", "bwrap", "mariadb")
+    run = await machine.run()
+    assert run.exit_code == 0, run.output
+    assert run.skipped == [steps.SANDBOX, steps.PUSH, steps.PIPELINE, steps.RELEASE, steps.FAILOVER]
+    assert "install the package bubblewrap" in run.result(steps.SANDBOX)
+    assert "install git" in run.result(steps.PUSH)
+    assert run.result(steps.PIPELINE) == "skipped: needs step 4, which was skipped"
+    assert "Install MariaDB" in run.result(steps.FAILOVER)
+    assert " up --dashboard" in run.last_line
+    await machine.assert_no_process_is_left()
+
+
+@pytest.mark.slow
+async def test_only_the_function_runs_without_linux_and_a_skip_fails_in_ci(machine: Machine) -> None:
+    machine.environment["CI"] = "true"
+    run = await machine.run(sys.executable, "-c", WITHOUT_PROC)
+    assert run.skipped == list(steps.STEPS[1:])
+    assert "the services need Linux" in run.result(steps.START)
+    assert run.exit_code == 1
+    assert run.last_line.startswith("error: with CI=true every step must run")
+    await machine.assert_no_process_is_left()
+
+
+@pytest.mark.slow
+async def test_a_failed_step_reports_its_cause_and_stops_the_deployed_services(machine: Machine, git: None) -> None:
+    """Also without a sandbox, which the pipeline does not need."""
+    machine.remove_programs("apt-get", "bwrap")
+    checkout = Checkout(machine.source)
     checkout.break_script("validate.sh", "i-2", 7)
     checkout.break_script("stop.sh", "i-1", 8)
     start = checkout.service / "scripts" / "start.sh"
     start.write_text(start.read_text().replace('"$(dirname "$0")/stop.sh"\n', ""))
-    await checkout.commit("No good")
-    code, out, errors = await run(tmp_path / "data", checkout.folder)
-    assert (code, out) == (1, "")
-    assert "error: Run its pipeline: pipeline sixfold failed" in errors
-    assert "i-2: ValidateService failed: script scripts/validate.sh failed with exit code 7" in errors
-    assert (tmp_path / "data" / "demo" / "deploy" / "instances" / "i-1" / "root" / "run" / "web.json").exists()
-    await leftovers.none_left(tmp_path)
+    run = await machine.run()
+    assert run.exit_code == 1
+    assert f"error: {steps.PIPELINE.title}: the pipeline failed" in run.output
+    assert "i-2: ValidateService failed: script scripts/validate.sh failed with exit code 7" in run.output
+    assert (machine.data_dir / "deploy" / "instances" / "i-1" / "root" / "run" / "web.json").exists()
+    await machine.assert_no_process_is_left()
 
 
-async def test_an_interrupted_run_ends_what_it_started(tmp_path: Path, checkout: Checkout) -> None:
-    """Also if Ctrl-C comes again while it cleans up."""
-    moments = ("stages source, build, deploy succeeded", "Stop what was started")
-    code, out, errors = await run(tmp_path / "data", checkout.folder, ctrl_c_at=moments)
-    assert (code, out) == (130, "")
-    assert "ended by SIGINT" in errors
-    await leftovers.none_left(tmp_path)
+@pytest.mark.slow
+async def test_ctrl_c_stops_every_process_even_if_it_is_pressed_twice(machine: Machine) -> None:
+    run = await machine.run(ctrl_c_at=(steps.PUSH.title, "Stopping all processes"))
+    assert (run.exit_code, run.last_line) == (130, "stopped by SIGINT")
+    await machine.assert_no_process_is_left(deadline_s=10)
 
 
-async def test_a_system_that_runs_there_is_neither_replaced_nor_stopped(tmp_path: Path, checkout: Checkout) -> None:
-    folder = tmp_path / "data" / system.FOLDER
-    tree = Tree(folder, only="git")
-    folder.mkdir(parents=True)
-    (folder / system.MARK).touch()
+@pytest.mark.slow
+async def test_a_running_system_is_neither_replaced_nor_stopped(machine: Machine) -> None:
+    machine.data_dir.mkdir(parents=True)
+    (machine.data_dir / data_directory.MARKER).touch()
+    tree = Tree(machine.data_dir, only="iam")
     await tree.start()
     try:
-        (folder / "kept").touch()
-        code, out, errors = await run(tmp_path / "data", checkout.folder)
-        assert (code, out) == (2, "")
-        assert f"a system runs on {folder} (pid {tree.pid})" in errors
-        assert f"stop that one first: sixfold --data-dir {folder} down" in errors
-        assert (folder / "kept").exists()
+        run = await machine.run()
+        assert run.exit_code == 2
+        assert f"a system is running on {machine.data_dir} (pid {tree.pid})" in run.last_line
+        assert run.last_line.endswith(f"sixfold --data-dir '{machine.data_dir}' down")
+        assert leftovers.lives(tree.pid)
+        assert (machine.data_dir / "system.json").exists()
     finally:
         assert await tree.stop() == 0
-    await leftovers.none_left(tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.kafka
-async def test_on_kafka_it_runs_twice_on_one_cluster(java: None, tmp_path: Path, checkout: Checkout) -> None:
-    data_dir = tmp_path / "data"
-    for run_number in (1, 2):
-        code, out, errors = await run(data_dir, checkout.folder, "--json", script="kafka")
-        assert code == 0, errors
-        what = [line["what"] for line in json.loads(out)]
-        assert ("on what an earlier run left" in what[0]) == (run_number == 2)
-        await leftovers.none_left(tmp_path, deadline_s=10)
-    (former,) = data_dir.glob("demo-*")
-    former.rename(tmp_path / "elsewhere")
-    code, out, errors = await run(data_dir, checkout.folder, script="kafka")
-    assert (code, out) == (2, "")
-    assert "has keys and a volume of another data folder" in errors
-    await leftovers.none_left(tmp_path, deadline_s=10)
+async def test_it_runs_twice_on_one_kafka_cluster(machine: Machine, java: None, git: None) -> None:
+    machine.remove_programs("apt-get", "mariadb")  # the tests of MySQL cover a failover on Kafka
+    machine.environment["SIXFOLD_DATA_DIR"] = str(machine.directory / "data")
+    for is_second_run in (False, True):
+        run = await machine.run("examples/demo.sh", "kafka")
+        assert run.exit_code == 0, run.output
+        assert run.result(steps.PIPELINE).startswith("ok: ")
+        assert ("continues with the data of an earlier run" in run.output) == is_second_run
+        await machine.assert_no_process_is_left(deadline_s=10)
+    # The last line starts the broker again, and the demo's next run finds it.
+    async with machine.open_dashboard(run.last_line) as dashboard:
+        await wait_for_text(dashboard, "dead-letters", "has no price")
+        (data_dir,) = (machine.directory / "data").glob("demo-*")
+        bootstrap = (machine.directory / "data" / "kafka" / "bootstrap").read_text().strip()
+        with pytest.raises(data_directory.DirectoryError, match="belong to another data directory"):
+            await data_directory.prepare(data_dir.with_name("other"), f"kafka://{bootstrap}")
+    await machine.assert_no_process_is_left(deadline_s=10)
+
+
+async def test_a_long_wait_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(context, "SILENCE_S_MAX", 0.0)
+    reporting = asyncio.create_task(context.Demo(tmp_path, "embedded:").report_waits())
+    await eventually(lambda: "still working" in capsys.readouterr().out, "the demo reports that it waits")
+    reporting.cancel()
+
+
+@pytest.fixture
+def earlier_run(tmp_path: Path) -> Path:
+    """The data directory of an earlier run."""
+    directory = data_directory.path_for(tmp_path, "embedded:")
+    (directory / "bus").mkdir(parents=True)
+    (directory / "bus" / "lock").touch()
+    (directory / data_directory.MARKER).touch()
+    return directory
+
+
+async def test_a_directory_that_the_demo_did_not_create_is_kept(tmp_path: Path) -> None:
+    thesis = tmp_path / "thesis.txt"
+    thesis.write_text("years of work")
+    with pytest.raises(data_directory.DirectoryError, match="did not create"):
+        await data_directory.prepare(tmp_path, "embedded:")
+    assert thesis.read_text() == "years of work"
+
+
+def test_each_bus_has_its_own_directory(tmp_path: Path) -> None:
+    urls = ("embedded:", "kafka://127.0.0.1:9092", "kafka://127.0.0.1:9093", "kafka://b1:9092,b2:9092")
+    assert len({data_directory.path_for(tmp_path, url) for url in urls}) == len(urls)
+
+
+async def test_an_earlier_run_is_replaced_and_its_services_are_stopped(earlier_run: Path) -> None:
+    instance_root = earlier_run / "deploy" / "instances" / "i-1" / "root"
+    service = await asyncio.create_subprocess_exec(
+        "sleep", "60", env=os.environ | {"INSTANCE_ROOT": str(instance_root)}
+    )
+    assert await data_directory.prepare(earlier_run, "embedded:") is False
+    assert await service.wait() == -signal.SIGTERM
+    assert os.listdir(earlier_run) == [data_directory.MARKER]
+    assert os.listdir(earlier_run.parent) == [earlier_run.name]
+
+
+async def test_a_directory_in_use_is_kept(earlier_run: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(entrypoint, "LOCK_WAIT_S", 0.1)
+    with (earlier_run / "bus" / "lock").open("rb+") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        with pytest.raises(data_directory.DirectoryError, match=r"a process still uses .* \(it holds bus/lock\)"):
+            await data_directory.prepare(earlier_run, "embedded:")
+    assert (earlier_run / "bus").is_dir()
+
+
+async def test_a_directory_whose_cluster_does_not_respond_is_kept(
+    earlier_run: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(supervisor, "BUS_WAIT_S", 0.3)
+    with pytest.raises(BusUnavailableError, match=r"127\.0\.0\.1:1"):
+        await data_directory.prepare(earlier_run, "kafka://127.0.0.1:1")
+    assert (earlier_run / "bus").is_dir()

@@ -18,8 +18,6 @@ from tests.support.checkout import ROOT, Checkout
 from tests.support.tree import Tree
 from tests.support.waiting import eventually
 
-from sixfold import clock as clocks
-
 INSTANCES = ("i-1", "i-2", "i-3")
 
 
@@ -41,7 +39,7 @@ async def tree(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
         yield tree
     finally:
         code = await tree.stop()
-        await system.end_processes(lambda: system.deployed_under(tree.data_dir), clocks.SystemClock())
+        await system.stop_deployed_services(tree.data_dir)
     assert code == 0, tree.log[-2000:]
     await leftovers.none_left(tree.data_dir)
 

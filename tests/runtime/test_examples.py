@@ -1,24 +1,18 @@
-"""The examples, and the folder of the demonstration."""
+"""The examples."""
 
 from __future__ import annotations
 
-import asyncio
 import base64
-import fcntl
 import json
-import os
 from pathlib import Path
 from typing import Any
 
 import pytest
-from examples.demo import system
 from tests.support.waiting import deliver
 
-from sixfold.bus import BusUnavailableError, NewRecord
+from sixfold.bus import NewRecord
 from sixfold.cli import base
-from sixfold.clock import SystemClock
 from sixfold.request_reply import Client, RequestFailedError
-from sixfold.supervisor import entrypoint, supervisor
 from sixfold.testing import Harness
 from sixfold_events.types.system import RequestFailed
 
@@ -114,58 +108,3 @@ def test_the_lambda_example_names_an_invalid_order() -> None:
     event = {"records": {"orders-0": [{"offset": 4, "value": base64.b64encode(b'{"amount_cents": -1}')}]}}
     answer = load("06-lambda/app.py").handler(event, None)
     assert answer == {"batchItemFailures": [{"itemIdentifier": {"partition": "orders-0", "offset": 4}}]}
-
-
-CLOCK = SystemClock()
-
-
-@pytest.fixture
-def made(tmp_path: Path) -> Path:
-    """The folder of an earlier demonstration."""
-    folder = system.folder_of(tmp_path, "embedded:")
-    (folder / "bus").mkdir(parents=True)
-    (folder / "bus" / "lock").touch()
-    (folder / system.MARK).touch()
-    return folder
-
-
-async def test_the_demo_does_not_touch_a_folder_of_others(tmp_path: Path) -> None:
-    theirs = tmp_path / system.FOLDER / "thesis.txt"
-    theirs.parent.mkdir()
-    theirs.write_text("years of work")
-    with pytest.raises(system.PlaceError, match="was not made by a demonstration"):
-        await system.prepare(theirs.parent, "embedded:", CLOCK)
-    assert theirs.read_text() == "years of work"
-    urls = ("embedded:", "kafka://127.0.0.1:9092", "kafka://127.0.0.1:9093", "kafka://b1:9092,b2:9092")
-    assert len({system.folder_of(tmp_path, url) for url in urls}) == len(urls), "each cluster has its own"
-
-
-async def test_the_demo_replaces_its_old_folder_and_ends_its_old_services(made: Path) -> None:
-    root = made / "deploy" / "instances" / "i-1" / "root"
-    old = await asyncio.create_subprocess_exec("sleep", "60", env=os.environ | {"INSTANCE_ROOT": str(root)})
-    assert await system.prepare(made, "embedded:", CLOCK) is False
-    assert await old.wait() == -15
-    assert os.listdir(made) == [system.MARK]
-    assert os.listdir(made.parent) == [made.name]
-
-
-async def test_the_demo_rejects_a_folder_in_use(made: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(entrypoint, "LOCK_WAIT_S", 0.1)
-    with (made / "bus" / "lock").open("rb+") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        with pytest.raises(system.PlaceError, match=r"a process still uses .* \(it holds bus/lock\)"):
-            await system.prepare(made, "embedded:", CLOCK)
-    assert (made / "bus").is_dir()
-
-
-async def test_the_demo_keeps_a_folder_whose_cluster_does_not_answer(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(supervisor, "BUS_WAIT_S", 0.3)
-    url = "kafka://127.0.0.1:1"
-    folder = system.folder_of(tmp_path, url)
-    (folder / "kms").mkdir(parents=True)
-    (folder / system.MARK).touch()
-    with pytest.raises(BusUnavailableError, match=r"127\.0\.0\.1:1"):
-        await system.prepare(folder, url, CLOCK)
-    assert (folder / "kms").is_dir()

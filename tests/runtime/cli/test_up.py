@@ -196,6 +196,7 @@ def test_up_detached_opens_the_dashboard(sixfold: Sixfold, monkeypatch: pytest.M
         sixfold.run("down")
 
 
+@pytest.mark.slow
 def test_up_reports_a_used_port_and_a_missing_sandbox(sixfold: Sixfold, bubblewrap_fails: None) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))

@@ -1,0 +1,127 @@
+"""What the steps of the demo share: commands, output, events and optional programs."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import secrets
+import shlex
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any, TypeVar
+
+from examples.demo import programs, system
+from examples.demo.system import CLOCK, Shell
+
+from sixfold.bus import TopicPartition, open_bus
+from sixfold.cli import output
+from sixfold_events import Event
+from sixfold_events.type_registry import TypeRegistry
+
+E = TypeVar("E", bound=Event)
+ROOT = Path(__file__).parents[2]
+APP = ROOT / "examples" / "demo" / "shop.py"
+SILENCE_S_MAX = 4.0
+FETCH_TIMEOUT_S = 1800.0
+
+
+class SkipError(Exception):
+    """A step cannot run on this machine. The message says why, and what to install."""
+
+
+class Demo:
+    """One run of the demo."""
+
+    def __init__(self, data_dir: Path, bus_url: str) -> None:
+        # Kafka keeps the data of earlier runs, so each run there needs its own names.
+        self.suffix = f"-{secrets.token_hex(3)}" if bus_url.startswith("kafka://") else ""
+        self.repository_name = f"web-service{self.suffix}"
+        self.shell = Shell(data_dir, bus_url, data_dir / self.repository_name)
+        self.owns_data_dir = False
+        self.commit = ""
+        """The commit that was pushed."""
+        self._printed_s = CLOCK.monotonic()
+        self._waiting_for = ""
+        self._searches: dict[str, asyncio.Task[programs.Program]] = {}
+
+    def print(self, text: str, style: str = "") -> None:
+        """Prints one line."""
+        output.console.print(text, style=style, markup=False, highlight=False, soft_wrap=True)
+        self._printed_s = CLOCK.monotonic()
+
+    def log(self, text: str) -> None:
+        """Prints what a step does or sees."""
+        self.print(f"    {text}")
+
+    async def report_waits(self) -> None:
+        """Prints a line whenever nothing was printed for `SILENCE_S_MAX`. Runs until it is cancelled."""
+        while True:
+            await CLOCK.sleep(0.5)
+            if CLOCK.monotonic() - self._printed_s >= SILENCE_S_MAX:
+                self.print(f"    still {self._waiting_for or 'working'} …", "dim")
+
+    async def sixfold(self, *arguments: str, stdin: str = "") -> Any:
+        """Prints and runs `sixfold ARGUMENTS`. Returns the command's JSON output. Raises StepError."""
+        self.log(f"$ sixfold {shlex.join(arguments)}")
+        return await self.shell.call(*arguments, stdin=stdin)
+
+    async def pause(self) -> None:
+        """Waits between two polls. Raises StepError if a background command has exited."""
+        self.shell.check_background()
+        await CLOCK.sleep(system.POLL_S)
+
+    @contextlib.asynccontextmanager
+    async def subscribe(self, event_class: type[E]) -> AsyncIterator[AsyncIterator[E]]:
+        """Yields an endless iterator over the topic of `event_class`, from its first event on."""
+        registry, topic = TypeRegistry([event_class]), event_class.__event__.topic
+        async with open_bus(self.shell.bus_url, data_dir=self.shell.data_dir) as bus:
+            topics = await bus.topics()
+            partitions = [TopicPartition(topic, number) for number in range(topics[topic].partitions)]
+            async with bus.assign(partitions) as consumer:
+
+                async def read_events() -> AsyncIterator[E]:
+                    while True:
+                        self.shell.check_background()
+                        batches = await consumer.fetch(wait_s=1)
+                        for records in batches.values():
+                            for record in records:
+                                event = registry.decode(record.value, record.headers)
+                                if isinstance(event, event_class):
+                                    yield event
+
+                yield read_events()
+
+    def start_program_searches(self) -> None:
+        """Finds or fetches the optional programs in the background, one after the other."""
+        lock = asyncio.Lock()
+
+        async def search(name: str) -> programs.Program:
+            async with lock:
+                stdout = await self.shell.run(sys.executable, "-m", programs.__name__, name, timeout_s=FETCH_TIMEOUT_S)
+            return programs.Program(*json.loads(stdout))
+
+        self._searches = {name: asyncio.create_task(search(name)) for name in programs.FINDERS}
+
+    async def cancel_program_searches(self) -> None:
+        """Stops the downloads that still run."""
+        for search in self._searches.values():
+            search.cancel()
+        await asyncio.gather(*self._searches.values(), return_exceptions=True)
+
+    async def require_program(self, name: str) -> programs.Program:
+        """Waits for the search for the program `name`. Raises SkipError if the program is not available."""
+        self._waiting_for = f"fetching {name} from Debian's packages (only in the first run)"
+        try:
+            program = await self._searches[name]
+        finally:
+            self._waiting_for = ""
+        if program.error:
+            raise SkipError(program.error)
+        return program
+
+
+def has_services() -> bool:
+    """Whether Sixfold's services can run on this machine. They need Linux."""
+    return (system.PROC / "self").exists()

@@ -1,0 +1,36 @@
+"""The steps of the demo, in order.
+
+A step checks its result and returns one line that describes it. It raises StepError if the result is wrong, and
+SkipError if it cannot run on this machine.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple
+
+from examples.demo.context import Demo
+from examples.demo.steps import data_key, deployment, failover, function, startup, volume
+
+
+class Step(NamedTuple):
+    """One thing that the demo shows."""
+
+    title: str
+    run: Callable[[Demo], Awaitable[str]]
+    needs: Step | None = None
+    """If that step is skipped, this one is too."""
+
+
+FUNCTION = Step("Run a function, and redrive a dead letter", function.run_function)
+# Before the start of the system, which looks for bubblewrap only once.
+SANDBOX = Step("Set up the sandbox for builds", startup.set_up_sandbox)
+START = Step("Start the services", startup.start_system)
+PUSH = Step("Push a web service with git", deployment.push, needs=START)
+PIPELINE = Step("Build and deploy it", deployment.run_pipeline, needs=PUSH)
+RELEASE = Step("Release a new revision under load", deployment.release, needs=PIPELINE)
+VOLUME = Step("Write while a zone is down", volume.write_without_zone, needs=START)
+DATA_KEY = Step("Issue a data key to a role", data_key.issue_data_key, needs=START)
+FAILOVER = Step("Kill the primary of a MySQL database", failover.kill_primary, needs=START)
+
+STEPS = (FUNCTION, SANDBOX, START, PUSH, PIPELINE, RELEASE, VOLUME, DATA_KEY, FAILOVER)
