@@ -11,6 +11,7 @@ import contextlib
 import datetime
 import fnmatch
 import inspect
+import sys
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Generic, Literal, ParamSpec, TypeVar, get_args
@@ -103,11 +104,20 @@ class Retry:
         return ""
 
 
+def _signature(handler: Callable[..., Any]) -> inspect.Signature:
+    """Returns the signature of `handler`, even if its annotations use names that are not defined yet."""
+    if sys.version_info >= (3, 14):  # which evaluates annotations when they are read
+        import annotationlib
+
+        return inspect.signature(handler, annotation_format=annotationlib.Format.FORWARDREF)
+    return inspect.signature(handler)
+
+
 def takes_two(handler: Callable[..., Any]) -> bool:
     """Whether `handler` accepts two positional arguments: an event and a context."""
     with contextlib.suppress(ValueError):  # no signature is available for functions written in C
         try:
-            inspect.signature(handler).bind(None, None)
+            _signature(handler).bind(None, None)
         except TypeError:
             return False
     return True
@@ -394,7 +404,7 @@ def check(function: Function[Any, Any]) -> None:
     """Raises FunctionDefinitionError if the declaration contradicts itself."""
     name, batch = function.name, function.batch
     if not takes_two(function.handler):
-        found = inspect.signature(function.handler)
+        found = _signature(function.handler)
         raise FunctionDefinitionError(f"{name}: the handler takes {found}, expected (event, ctx)")
     for option in ("on", "emits", "replies", "reads"):
         for found in getattr(function, option):

@@ -108,7 +108,8 @@ class _Tee(io.TextIOBase):
         return self.stream.buffer
 
     def flush(self) -> None:
-        self.stream.flush()
+        if not self.stream.closed:  # the garbage collector flushes too
+            self.stream.flush()
 
     def fileno(self) -> int:
         return self.stream.fileno()

@@ -85,7 +85,7 @@ def test_a_function_is_written_for_a_topic_and_runs(sixfold: Sixfold, tmp_path: 
     assert 'key="order_id"' in file.read_text()
     event = sixfold.json("--app", str(file), "invoke", "handle-orders", "--from", "orders:0:0")
     assert event["error"] is None
-    done = subprocess.run([sys.executable, "-m", "ruff", "check", "--select", "E,F,I", file], check=False)
+    done = subprocess.run([sys.executable, "-m", "ruff", "check", "--no-cache", "--select", "E,F,I", file], check=False)
     assert done.returncode == 0
 
 
