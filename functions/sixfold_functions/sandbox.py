@@ -21,6 +21,8 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
+from sixfold import platform
+
 TOOLS_VARIABLE = "SIXFOLD_SANDBOX_TOOLS"
 """Files and folders that builds and deployment scripts may read besides the machine's tools, separated by `:`."""
 _TOOLS = ("/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/opt", "/nix", "/gnu")
@@ -120,7 +122,7 @@ def ask_to_end(group: int) -> None:
     The group's leader, bubblewrap, gets the signal only if the sandboxed command has not started yet. Otherwise
     bubblewrap exits by itself when the command ends.
     """
-    members = [int(name) for name in os.listdir("/proc") if name.isdigit() and _is_in(group, int(name))]
+    members = [pid for pid in platform.process_ids() if _is_in(group, pid)]
     with contextlib.suppress(ProcessLookupError):
         if not members:  # the command has not begun
             os.killpg(group, signal.SIGTERM)

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 import sixfold_events
-from sixfold import errors, extras, topics
+from sixfold import errors, extras, platform, topics
 from sixfold.bus.base import TopicSpec
 from sixfold.files.system_file import DeclaredFunction
 from sixfold.function import AnyFunction, Function
@@ -143,6 +143,8 @@ class Capability:
     unprotected: str | None = None
     """`module:attribute` of `def unprotected() -> str`: a warning about missing security features of this machine, with
     the fix; empty if there are none. `sixfold up` prints it at the start."""
+    needs_linux: bool = False
+    """Whether its work needs Linux. On other systems, `sixfold up` and `sixfold doctor` warn about it."""
     checks: Mapping[str, str] = field(default_factory=dict)
     """Checks of `sixfold doctor` by name: `module:attribute` of `def problems(data_dir: Path) -> Iterable[Problem]`. A
     check changes nothing, and works whether a system runs or not. An error that it raises counts as a fault."""
@@ -152,6 +154,14 @@ class Capability:
     """Whether all zones of a system run it. Otherwise only the home zone does, because it needs that zone's disk."""
     home_only: tuple[str, ...] = ()
     """With `in_every_zone`: names of its functions and services that `sixfold up` starts only in the home zone."""
+
+
+def platform_warning(capabilities: Iterable[Capability]) -> str:
+    """Returns a warning that names the capabilities that cannot work on this operating system; empty if all can."""
+    names = [capability.name for capability in capabilities if capability.needs_linux]
+    if not names or platform.has_procfs():
+        return ""
+    return f"only Linux can run {', '.join(names)}; to use them, run Sixfold on Linux, or in its container image"
 
 
 @functools.cache

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import collections
 import graphlib
 import re
@@ -61,6 +62,62 @@ def test_no_pipe_is_given_to_the_event_loop() -> None:
     """uvloop 0.24 closes its descriptor twice (findings/uvloop-closes-pipes-twice.sh)."""
     ours = [path for path in SOURCES if path.relative_to(ROOT).parts[0] in ("runtime", "functions")]
     assert [path for path in ours if re.search(r"\.connect_(read|write)_pipe\(", path.read_text())] == []
+
+
+PLATFORM_SPECIFIC = re.compile(
+    r"""
+    \b(?:os|signal|socket|select|fcntl|resource|mmap|time)\.(?:
+        pidfd_\w+ | P_PIDFD | waitid | memfd_create | eventfd\w* | timerfd\w* | epoll | kqueue | pipe2 | sched_\w+
+        | f(?:data)?sync | posix_f\w+ | splice | copy_file_range | \w+xattr | [gs]etres[ug]id | unshare | setns
+        | prlimit | ioctl | sigtimedwait | sigwaitinfo | O_(?:PATH|TMPFILE|DIRECT|NOATIME)
+        | F_(?:FULLFSYNC|[GS]ETPIPE_SZ|OFD_\w+) | SOCK_(?:NONBLOCK|CLOEXEC|SEQPACKET) | SO_(?:PEER|PASS)\w+
+        | LOCAL_PEER\w+ | TCP_(?!NODELAY)\w+ | MSG_(?:CMSG_CLOEXEC|MORE) | MAP_POPULATE | CLOCK_BOOTTIME
+    )\b
+    | \bsys\.platform\b | \bos\.uname\b | ^import\ platform\b | \bctypes\b | /proc\b | /dev/fd\b | /sys/
+    """,
+    re.VERBOSE | re.MULTILINE,
+)
+PLATFORM_EXCEPTIONS = {
+    # To save memory, these processes import nothing of `sixfold`. Deployments need Linux.
+    "runtime/sixfold/aws_lambda/bootstrap.py": {"ctypes"},
+    "functions/sixfold_functions/deploy/agent/agent.py": {"os.fsync"},
+    # A helper program that enters the network namespace of a build, and the socket to it.
+    "functions/sixfold_functions/pipeline/build/credentials.py": {
+        "ctypes",
+        "/proc",
+        "fcntl.ioctl",
+        "socket.SOCK_SEQPACKET",
+    },
+    # Paths inside a sandbox, in the arguments of bubblewrap and of the shell.
+    "functions/sixfold_functions/sandbox.py": {"/proc"},
+    "functions/sixfold_functions/pipeline/build/shell.py": {"/proc"},
+}
+
+
+def code_without_comments(source: str) -> str:
+    """The source without comments and docstrings, and with `from os import fsync` written as `os.fsync`."""
+    tree = ast.parse(source)
+    imported: list[str] = []
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
+            node.value.value = ""
+        elif isinstance(node, ast.ImportFrom):
+            imported += [f"{node.module}.{alias.name}" for alias in node.names]
+    return "\n".join((ast.unparse(tree), *imported))
+
+
+def test_platform_specific_calls_are_in_one_module() -> None:
+    """Elsewhere they would crash on macOS, or on a Python that was built without them."""
+    uses = {}
+    for path in SOURCES:
+        name, source = str(path.relative_to(ROOT)), path.read_text()
+        if not name.startswith(("events/", "runtime/", "functions/")) or name == "runtime/sixfold/platform.py":
+            continue
+        if not PLATFORM_SPECIFIC.search(source) and not re.search(r"from (os|signal|socket|fcntl|sys) import", source):
+            continue  # parsing all modules takes seconds
+        if names := set(PLATFORM_SPECIFIC.findall(code_without_comments(source))):
+            uses[name] = names
+    assert uses == PLATFORM_EXCEPTIONS, "call a function of sixfold.platform instead"
 
 
 def test_a_plain_install_reads_records_of_every_codec() -> None:

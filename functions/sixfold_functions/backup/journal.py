@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from sixfold import platform
 from sixfold.files import private_files
 from sixfold_functions.backup import settings
 from sixfold_functions.backup.scanner import Stamp
@@ -65,7 +66,7 @@ def append(data_dir: Path, entry: Entry) -> None:
     with _path(data_dir).open("ab") as file:
         file.write(_framed(entry))
         file.flush()
-        os.fdatasync(file.fileno())
+        platform.sync_data(file.fileno())
 
 
 def replace(data_dir: Path, base: Entry | None) -> None:

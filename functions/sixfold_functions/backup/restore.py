@@ -14,9 +14,9 @@ import msgspec
 
 from sixfold import bus as buses
 from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, platform
 from sixfold.bus import changes
-from sixfold.files import content_store, private_files, system_file
+from sixfold.files import private_files, system_file
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_functions.backup import archive, keys, settings, volumes
@@ -271,7 +271,7 @@ async def restore(
                 progress=lambda volume, lsn, last_lsn: progress(f"volume {volume}: LSN {lsn} of {last_lsn}"),
             )
     (data_dir / system_file.RESTORING_FILE).unlink()
-    content_store.sync_folder(data_dir)
+    platform.sync_path(data_dir)
     at = clocks.text(point.at_ms)
     return Restored(url=backup.url, at=at, at_ms=point.at_ms, volumes=restored, warnings=plan.warnings)
 
@@ -321,11 +321,7 @@ def _write_all(
             importer.finish(progress)  # after the files, which have the credentials for Kafka
     progress("syncing files")
     for path in files.sizes:
-        descriptor = os.open(data_dir / os.fsdecode(path), os.O_RDONLY)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+        platform.sync_path(data_dir / os.fsdecode(path))
     private_files.make_folder(root_key.path_of(data_dir).parent)
     private_files.replace(root_key.path_of(data_dir), backup.root_file)
     chosen = settings.Settings(

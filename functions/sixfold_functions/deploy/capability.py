@@ -12,6 +12,7 @@ capability = Capability(
     summary="Deployments to instances by their agents",
     needs=("git", "iam"),
     extra="services",
+    needs_linux=True,
     functions=("sixfold_functions.deploy.handlers", "sixfold_functions.deploy.traffic.handlers"),
     events=("sixfold_events.types.deploy",),
     topics="sixfold_functions.deploy.topics:TOPICS",

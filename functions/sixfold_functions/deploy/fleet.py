@@ -22,6 +22,7 @@ from typing import IO
 import msgspec
 
 from sixfold import clock as clocks
+from sixfold import platform
 from sixfold.bus import Bus
 from sixfold.errors import SixfoldError, UsageError
 from sixfold.files import system_file
@@ -227,13 +228,13 @@ def _processes_of(folder: Path) -> set[int]:
     """
     variable, found = b"INSTANCE_ROOT=" + os.fsencode(folder / "root"), set()
     own = {(each.st_dev, each.st_ino) for each in map(Path.lstat, folder.glob("*"))}
-    for entry in Path("/proc").glob("[0-9]*"):
+    for pid in platform.process_ids():
+        if variable in platform.read_process_file(pid, "environ").split(b"\0"):
+            found.add(pid)
         with contextlib.suppress(OSError):  # it has ended, or belongs to another user
-            if variable in (entry / "environ").read_bytes().split(b"\0"):
-                found.add(int(entry.name))
-            temporary = (entry / "root" / "tmp").stat()
+            temporary = os.stat(platform.process_path(pid, "root/tmp"))
             if (temporary.st_dev, temporary.st_ino) in own:
-                found.add(int(entry.name))
+                found.add(pid)
     return found
 
 

@@ -13,10 +13,8 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import re
-import resource
 import struct
 import subprocess
-import sys
 import tempfile
 import threading
 import zlib
@@ -27,7 +25,7 @@ from typing import NamedTuple
 from dulwich.objects import parse_tree
 from dulwich.refs import DiskRefsContainer, Ref, SymrefLoop, check_ref_format
 
-from sixfold.files import content_store
+from sixfold import platform
 from sixfold_functions.git import client
 from sixfold_functions.git.storage import command
 from sixfold_functions.git.storage.object_reader import OID
@@ -122,9 +120,8 @@ class ObjectDatabase:
         )
         self._cleanup.enter_context(child)
         self._cleanup.callback(child.kill)
-        if sys.platform == "linux":
-            with contextlib.suppress(OSError):  # it has ended, or its limit is lower already
-                resource.prlimit(child.pid, resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
+        with contextlib.suppress(OSError):  # it has ended, or its limit is lower already
+            platform.limit_memory(child.pid, MEMORY_BYTES_MAX)
         return child
 
     def git(self, *arguments: str, given: bytes = b"", codes: Collection[int] = (0,)) -> tuple[int, bytes]:
@@ -279,7 +276,7 @@ class ObjectDatabase:
         packs = self.path / "objects" / "pack"
         for file in sorted((folder / "pack").iterdir(), key=lambda each: each.suffix == ".idx"):
             file.rename(packs / file.name)  # the index last, because git finds a pack by it
-        content_store.sync_folder(packs)
+        platform.sync_path(packs)
         self._added.clear()
 
 

@@ -12,6 +12,7 @@ capability = Capability(
     summary="MySQL databases whose commits four of six copies have",
     needs=("iam", "kms", "volume"),
     extra="services",
+    needs_linux=True,
     events=("sixfold_events.types.mysql",),
     topics="sixfold_functions.mysql.topics:SPECS",
     panels=("sixfold_functions.mysql.panels:panel",),

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ctypes
 import ipaddress
 import os
 import pwd
@@ -21,6 +20,7 @@ from pathlib import Path
 from typing import IO
 
 from sixfold import clock as clocks
+from sixfold import platform
 from sixfold.files import private_files
 from sixfold_functions import debian
 from sixfold_functions.mysql.errors import EngineError, PositionError, ProtocolError, SqlError
@@ -55,14 +55,14 @@ _COMMON = (
     *("--encrypt-tmp-files", "--encrypt-tmp-disk-tables", "--character-set-server=utf8mb4"),
 )
 """Options for both `mariadbd` and `mariadb-install-db`."""
-_PR_SET_PDEATHSIG = 1
 
 
 def programs() -> debian.Programs:
     """Finds MariaDB's programs. If the machine has none, downloads them from Debian's packages.
 
-    This call blocks. Raises PackageError.
+    This call blocks. Raises PackageError and UnsupportedPlatformError.
     """
+    platform.require_procfs("a MySQL database")
     try:
         return debian.find("mariadb", PACKAGES, _check_complete)
     except debian.PackageError as error:
@@ -88,10 +88,6 @@ def _plugins(found: debian.Programs) -> Path:
         for plugin in sorted(base.glob(f"{pattern}/file_key_management.so")):
             return plugin.parent
     raise debian.PackageError(f"expected MariaDB's plugin file_key_management below {base}, found none")
-
-
-def _boot_id() -> bytes:
-    return Path("/proc/sys/kernel/random/boot_id").read_bytes()
 
 
 def is_loopback(host: str) -> bool:
@@ -147,7 +143,7 @@ class Engine:
     @property
     def is_usable(self) -> bool:
         """Whether the data directory exists and can be trusted. A crash of the machine may damage unsynced files."""
-        return self.data.is_dir() and (not self._running.exists() or self._running.read_bytes() == _boot_id())
+        return self.data.is_dir() and (not self._running.exists() or self._running.read_bytes() == platform.boot_id())
 
     @property
     def is_shut_down(self) -> bool:
@@ -168,7 +164,7 @@ class Engine:
         if self.data.exists():
             shutil.rmtree(self.discarded, ignore_errors=True)
             self.data.rename(self.discarded)
-        private_files.replace(self._running, _boot_id())  # the new files are not synced
+        private_files.replace(self._running, platform.boot_id())  # the new files are not synced
         draft.rename(self.data)
 
     async def install(self, data: Path) -> None:
@@ -190,7 +186,7 @@ class Engine:
         With `host`, the server listens there on a free port, and its certificate also covers `names`. Without `host`,
         it listens only on its Unix socket.
         """
-        private_files.replace(self._running, _boot_id())
+        private_files.replace(self._running, platform.boot_id())
         user = f"'{OPERATOR}'@'localhost'"
         first = (
             "SET sql_log_bin=0, enforce_storage_engine=NULL;\n"
@@ -207,10 +203,11 @@ class Engine:
                 with listen(host) as probe:
                     self.port = probe.getsockname()[1]
                 network = [f"--bind-address={host}", f"--port={self.port}"]
-                network += [f"--ssl-{part}=/proc/self/fd/{pem}" for part in ("cert", "key")]
+                network += [f"--ssl-{part}={platform.descriptor_path(pem)}" for part in ("cert", "key")]
                 network += [] if all(map(is_loopback, (host, *names))) else ["--require-secure-transport"]
             # A server skips events with its own id, also those that its crash recovery has just removed.
-            own = (f"--server-id={2 + secrets.randbelow(1 << 31)}", f"--init-file=/proc/self/fd/{init_file}")
+            server_id = 2 + secrets.randbelow(1 << 31)
+            own = (f"--server-id={server_id}", f"--init-file={platform.descriptor_path(init_file)}")
             files = (f"--socket={SOCKET}", "--pid-file=mariadb.pid")
             command = (self.programs.path("mariadbd"), *common, *OPTIONS, *network, *own, *files, *options)
             await self._spawn(command, [key_file, init_file, pem])
@@ -232,7 +229,7 @@ class Engine:
                 "plugin-dir": _plugins(self.programs),
                 "datadir": data,
                 "tmpdir": temporary,
-                "file-key-management-filename": f"/proc/self/fd/{key_file}",
+                "file-key-management-filename": platform.descriptor_path(key_file),
             }
             user = ["--user=" + pwd.getpwuid(0).pw_name] if os.geteuid() == 0 else []  # it refuses root otherwise
             yield ["--no-defaults", *(f"--{name}={path}" for name, path in places.items()), *user, *_COMMON], key_file
@@ -246,7 +243,6 @@ class Engine:
         return log
 
     async def _spawn(self, command: Sequence[str], descriptors: Sequence[int]) -> None:
-        prctl = ctypes.CDLL(None).prctl
         with self._open_log() as log:
             self._process = await asyncio.create_subprocess_exec(
                 *command,
@@ -256,7 +252,7 @@ class Engine:
                 env=self.programs.environment,
                 pass_fds=descriptors,
                 start_new_session=True,
-                preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0),  # it must end with the recorder
+                preexec_fn=platform.parent_death_hook(signal.SIGKILL),  # it must end with the recorder
             )
 
     def _first_error(self) -> str:
@@ -362,8 +358,4 @@ class Engine:
 def _sync(folder: Path) -> None:
     for path in (*folder.rglob("*"), folder, folder.parent):
         if path.is_file() or path.is_dir():
-            descriptor = os.open(path, os.O_RDONLY)
-            try:
-                os.fsync(descriptor)
-            finally:
-                os.close(descriptor)
+            platform.sync_path(path)

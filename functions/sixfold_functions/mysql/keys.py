@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
 from cryptography.x509.oid import NameOID
 
+from sixfold import platform
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions.mysql.errors import DatabaseError
@@ -99,7 +100,7 @@ class Keys:
         """Returns the TLS context of a server with the names `hosts`."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         with memory_file(self.server_pem(hosts)) as descriptor:
-            context.load_cert_chain(f"/proc/self/fd/{descriptor}")
+            context.load_cert_chain(platform.descriptor_path(descriptor))
         return context
 
     def client_context(self) -> ssl.SSLContext:
@@ -116,8 +117,8 @@ def _host_name(host: str) -> x509.GeneralName:
 
 @contextlib.contextmanager
 def memory_file(content: bytes) -> Iterator[int]:
-    """Yields the descriptor of a file that is on no disk. A program that inherits it opens `/proc/self/fd/N`."""
-    with open(os.memfd_create("sixfold"), "wb") as file:
+    """Yields the descriptor of a file that is on no disk. Programs open it by `platform.descriptor_path`."""
+    with open(platform.create_memory_file("sixfold"), "wb") as file:
         os.fchmod(file.fileno(), 0o600)  # MariaDB ignores an options file that others may write
         file.write(content)
         file.flush()

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-import socket
 import ssl
 import struct
 from collections.abc import AsyncIterator, Mapping
@@ -17,6 +16,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
+from sixfold import platform
 from sixfold.errors import SixfoldError
 from sixfold_events.types.mysql import ExternalPrimary
 from sixfold_functions.mysql import election
@@ -311,10 +311,7 @@ async def connected(server: ExternalPrimary, password: str) -> AsyncIterator[pro
     async with answering():
         connection = await protocol.connect((server.host, server.port), server.user, password, tls)
     try:
-        peer = connection.writer.get_extra_info("socket")
-        peer.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for option, value in {socket.TCP_KEEPIDLE: 5, socket.TCP_KEEPINTVL: 1, socket.TCP_USER_TIMEOUT: 15_000}.items():
-            peer.setsockopt(socket.IPPROTO_TCP, option, value)
+        platform.set_keepalive(connection.writer.get_extra_info("socket"), idle_s=5, timeout_s=15)
         yield connection
     finally:
         connection.close()

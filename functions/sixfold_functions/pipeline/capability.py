@@ -9,6 +9,7 @@ capability = Capability(
     summary="Pipelines that build and deploy pushed commits",
     needs=("git", "iam"),
     extra="services",
+    needs_linux=True,
     functions=(
         "sixfold_functions.pipeline.handlers",
         "sixfold_functions.pipeline.connections.handlers",

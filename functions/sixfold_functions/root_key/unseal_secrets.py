@@ -15,6 +15,7 @@ import hashlib
 import os
 from pathlib import Path
 
+from sixfold import platform
 from sixfold.files import private_files
 from sixfold_functions.root_key.seals.seal import RootKeyError, root_key_errors
 
@@ -68,6 +69,7 @@ def put(data_dir: Path, held: bytes, name: str = "") -> None:
 
 def make_folder(data_dir: Path) -> None:
     """Creates the folder for the secret. Raises RootKeyError if it is on a disk, or if others can access it."""
+    platform.require_procfs("keeping the secret that unseals the root key")
     path = path_of(data_dir)
     kind = _file_system(path.parent.parent)
     if kind not in MEMORY:
@@ -115,15 +117,4 @@ def _check_folder(folder: Path) -> None:
 
 
 def _file_system(folder: Path) -> str:
-    """Returns the type of the file system of a folder. Source: proc_pid_mountinfo(5)."""
-    found, length, folder = "an unknown file system", -1, folder.resolve()
-    try:
-        lines = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
-    except OSError:
-        return found
-    for line in lines:
-        fields, _, kind = line.partition(" - ")
-        point = fields.split(" ")[4]
-        if folder.is_relative_to(point) and len(point) >= length:
-            found, length = kind.split(" ")[0], len(point)
-    return found
+    return platform.file_system_type(folder) or "an unknown file system"

@@ -11,10 +11,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ctypes
 import os
 import resource
-import sys
 from collections import OrderedDict
 from collections.abc import Mapping
 from pathlib import Path
@@ -23,14 +21,11 @@ from typing import NamedTuple
 import structlog
 
 from sixfold import clock as clocks
+from sixfold import platform
 from sixfold.process import Process
 from sixfold_functions.root_key import root_key, unseal_secrets
 from sixfold_functions.root_key.file_format import DomainKeys, Root
 from sixfold_functions.root_key.seals.seal import TokenUnavailableError, UnsealSecret
-
-# Protection of the process memory. Source: prctl(2), getrlimit(2), ptrace(2).
-
-PR_SET_DUMPABLE = 4
 
 
 def harden() -> None:
@@ -39,12 +34,11 @@ def harden() -> None:
     Logs a warning if the system does not allow that.
     """
     resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
-    if not sys.platform.startswith("linux"):
-        return
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.prctl(PR_SET_DUMPABLE, 0, 0, 0, 0):
+    try:
+        platform.forbid_tracing()
+    except (OSError, platform.UnsupportedPlatformError) as error:
         structlog.get_logger().warning(
-            "debuggers can read the memory of this process", action="kms.dumpable", errno=ctypes.get_errno()
+            "debuggers can read the memory of this process", action="kms.dumpable", error=str(error)
         )
 
 

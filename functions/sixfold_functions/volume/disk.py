@@ -18,7 +18,7 @@ from typing import Protocol
 import structlog
 
 from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, platform
 from sixfold.files.lock import FileLock
 from sixfold_events.types.volume import VolumeRedoBatch
 from sixfold_functions.volume.protocol.acceptor import Redo
@@ -120,7 +120,7 @@ class OsFile:
         self._end = size
 
     def fdatasync(self) -> None:
-        os.fdatasync(self._descriptor)
+        platform.sync_data(self._descriptor)
         if not os.fstat(self._descriptor).st_nlink:
             raise FileNotFoundError(
                 errno.ENOENT, "the file was deleted while it was being written"
@@ -152,11 +152,7 @@ class OsDisk:
         path.unlink()
 
     def sync_folder(self, path: Path) -> None:
-        descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+        platform.sync_path(path)
 
     def lock(self, path: Path) -> OsFile:
         lock = FileLock(path)

@@ -17,6 +17,7 @@ import logging
 import math
 import os
 import sys
+import threading
 import time
 import traceback
 import types
@@ -28,6 +29,7 @@ LOG_FORMAT = "[%(levelname)s]\t%(asctime)s.%(msecs)03dZ\t%(aws_request_id)s\t%(m
 W3C_FIELDS = ("traceparent", "tracestate", "baggage")
 CLIENT_FIELDS = ("installation_id", "app_title", "app_version_name", "app_version_code", "app_package_name")
 _PR_SET_PDEATHSIG, _SIGKILL = 1, 9
+_PARENT_POLL_S = 0.2
 
 
 class ReportedError(Exception):
@@ -307,11 +309,23 @@ def write(stream: BinaryIO, message: bytes) -> None:
 
 
 def end_with_parent() -> None:
-    """On Linux, makes the kernel kill this process when its parent dies, even while the handler is running."""
-    if sys.platform == "linux":
+    """Kills this process when its parent dies, even while the handler is running.
+
+    This is `sixfold.platform.end_with_parent`, which this script cannot import.
+    """
+    parent = os.getppid()
+
+    def watch() -> None:
+        while os.getppid() == parent:
+            time.sleep(_PARENT_POLL_S)
+        os.kill(os.getpid(), _SIGKILL)
+
+    try:
         import ctypes
 
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, _SIGKILL)
+    except (ImportError, OSError, AttributeError):
+        threading.Thread(target=watch, name="watch-parent", daemon=True).start()
 
 
 def main(descriptor: int) -> None:

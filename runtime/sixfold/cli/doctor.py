@@ -19,7 +19,7 @@ import msgspec
 import typer
 from rich.table import Table
 
-from sixfold import bus, capability, errors, topics
+from sixfold import bus, capability, errors, platform, topics
 from sixfold import clock as clocks
 from sixfold.bus import reader
 from sixfold.capability import Problem
@@ -76,6 +76,7 @@ async def examine(settings: base.Settings, port: int) -> list[Result]:
             "bus": system.connection,
             "functions": system.functions,
             "topics": system.topics,
+            "platform": functools.partial(_platform, installed),
             "sandbox": functools.partial(_sandbox, installed),
         }
         for each in installed.capabilities:
@@ -162,7 +163,14 @@ def _formats(settings: base.Settings) -> Iterator[Problem]:
             yield Problem.of(each.detail)
 
 
+def _platform(installed: capability.Catalog) -> Iterator[Problem]:
+    if warning := capability.platform_warning(installed.capabilities):
+        yield Problem.of(warning, is_warning=True)
+
+
 def _sandbox(installed: capability.Catalog) -> Iterator[Problem]:
+    if not platform.has_procfs():
+        raise _SkippedError("only Linux runs builds and deployment scripts")
     for each in installed.capabilities:
         if each.unprotected and (text := capability.resolve(each.unprotected)()):
             yield Problem.of(text, is_warning=True)

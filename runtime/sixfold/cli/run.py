@@ -20,7 +20,7 @@ from typing import Annotated
 
 import typer
 
-from sixfold import capability, extras
+from sixfold import capability, extras, platform
 from sixfold.capability import Service
 from sixfold.cli import base, output, progress
 from sixfold.errors import UsageError
@@ -38,7 +38,6 @@ from sixfold.waits import Wait
 SETTLE_S = 0.1
 """A change is complete after this time without another one: editors truncate a file first and then fill it."""
 IGNORED = frozenset({"node_modules", "__pycache__", "site-packages"})
-_PR_SET_PDEATHSIG = 1
 
 
 def roots_of(names: Iterable[str]) -> list[Path]:
@@ -145,11 +144,9 @@ async def run_reloading(command: Sequence[str], roots: Sequence[Path]) -> int:
 async def _start(command: Sequence[str], stack: contextlib.AsyncExitStack) -> Process:
     """Starts a child process, which is stopped when `stack` is closed. Prints a message if it ends earlier."""
     # Cached bytecode is identified by seconds and size, so two edits within a second may look the same.
-    environment = {**os.environ, "PYTHONDONTWRITEBYTECODE": "1"}
+    environment = {**os.environ, "PYTHONDONTWRITEBYTECODE": "1", entrypoint.RELOADER_VARIABLE: str(os.getpid())}
     # In its own session, so that Ctrl-C in the terminal reaches only this process, and the child is stopped once.
-    child = await asyncio.create_subprocess_exec(
-        *command, start_new_session=True, env=environment, preexec_fn=_end_with_parent()
-    )
+    child = await asyncio.create_subprocess_exec(*command, start_new_session=True, env=environment)
     reporting = asyncio.create_task(_report_end(child))
 
     async def stop() -> None:
@@ -160,17 +157,6 @@ async def _start(command: Sequence[str], stack: contextlib.AsyncExitStack) -> Pr
 
     stack.push_async_callback(stop)
     return child
-
-
-def _end_with_parent() -> Callable[[], object] | None:
-    """Returns a function for a new child process. With it, Linux stops the child when this process ends.
-
-    Otherwise the child would go on after a SIGKILL, or after the terminal was closed.
-    """
-    import ctypes
-
-    prctl = getattr(ctypes.CDLL(None), "prctl", None)
-    return None if prctl is None else functools.partial(prctl, _PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
 
 
 async def _report_end(child: Process) -> None:
@@ -273,6 +259,8 @@ def run(
 
     Example:  sixfold run volume.storage --copy a1
     """
+    if reloader := os.environ.pop(entrypoint.RELOADER_VARIABLE, None):
+        platform.end_with_parent(int(reloader), signal.SIGTERM)
     wanted, options = split_options(names or [])
     if every or plan.GATEWAY.name in wanted:
         extras.require("gateway", "--all" if every else "the gateway")

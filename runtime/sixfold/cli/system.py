@@ -22,7 +22,7 @@ from rich.markup import escape
 from rich.spinner import Spinner
 from rich.table import Table
 
-from sixfold import capability, errors, extras
+from sixfold import capability, errors, extras, platform
 from sixfold import clock as clocks
 from sixfold.cli import base, output, progress
 from sixfold.errors import UsageError
@@ -327,7 +327,11 @@ def _print_warnings(settings: plan.Settings) -> None:
     if not extras.is_installed("services"):
         hint = f"Only the gateway and your functions start. To add the services: {extras.install_command('services')}"
         output.errors.print(hint, markup=False, soft_wrap=True, highlight=False)
-    for each in capability.installed(only=settings.only).capabilities:
+    capabilities = capability.installed(only=settings.only).capabilities
+    if warning := capability.platform_warning(capabilities):
+        output.errors.print(f"[yellow]Not available[/yellow]: {escape(warning)}", soft_wrap=True, highlight=False)
+        capabilities = tuple(each for each in capabilities if not each.needs_linux)
+    for each in capabilities:
         if each.unprotected and (told := capability.resolve(each.unprotected)()):
             output.errors.print(f"[yellow]Not protected[/yellow]: {escape(told)}", soft_wrap=True, highlight=False)
 
@@ -433,9 +437,9 @@ def _detach(settings: plan.Settings, *, as_json: bool, dashboard: bool) -> None:
         os.dup2(log_descriptor, _STDERR)
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
         # Whoever started this command may wait until its pipes are closed.
-        for descriptor in map(int, os.listdir("/dev/fd")):
+        for descriptor in platform.open_descriptors():
             if descriptor > _STDERR:
-                with contextlib.suppress(OSError):  # that of the listing itself
+                with contextlib.suppress(OSError):  # it is not open
                     os.close(descriptor)
         # It is None if the caller had closed its own.
         sys.stderr = sys.stderr or os.fdopen(_STDERR, "w", buffering=1, closefd=False)

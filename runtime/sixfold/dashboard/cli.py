@@ -12,6 +12,7 @@ import typer
 from rich.markup import escape
 
 from sixfold import clock as clocks
+from sixfold import platform
 from sixfold.cli import base, output
 from sixfold.dashboard import tokens
 from sixfold.errors import UsageError
@@ -73,7 +74,7 @@ def _open(link: str) -> None:
     """
     import webbrowser
 
-    if not any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER")):
+    if not (platform.has_desktop() or os.environ.get("BROWSER")):
         return  # a browser in the terminal runs no scripts
     folder = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache").absolute() / "sixfold" / "dashboard"
     private_files.make_folder(folder)

@@ -14,7 +14,7 @@ from collections.abc import AsyncIterable, AsyncIterator
 from pathlib import Path
 from typing import BinaryIO, Protocol
 
-from sixfold import errors
+from sixfold import errors, platform
 
 CHUNK_BYTES = 1 << 18
 """Size of a read or write; 256 KiB limits memory use and the number of calls."""
@@ -190,19 +190,10 @@ class _Partial:
 
     def keep_as(self, target: Path) -> None:
         self._file.flush()
-        os.fsync(self._file.fileno())
+        platform.sync_file(self._file.fileno())
         self._path.replace(target)
-        sync_folder(target.parent)
+        platform.sync_path(target.parent)
 
     def close(self) -> None:
         self._file.close()
         self._path.unlink(missing_ok=True)
-
-
-def sync_folder(folder: Path) -> None:
-    """Syncs a folder. Without this, a rename may be lost after a power failure."""
-    handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(handle)
-    finally:
-        os.close(handle)

@@ -15,8 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from sixfold import errors
-from sixfold.files import content_store
+from sixfold import errors, platform
 
 if TYPE_CHECKING:
     from obstore.store import ObjectStore
@@ -171,13 +170,13 @@ class FolderStore(ObjectsStore):
                 os.link(written, path)
             except FileExistsError:
                 return False
-            content_store.sync_folder(path.parent)
+            platform.sync_path(path.parent)
             return True
 
     def replace(self, name: str, data: bytes) -> None:
         with self._failures("write", name), self._written(name, data) as (written, path):
             written.replace(path)
-            content_store.sync_folder(path.parent)
+            platform.sync_path(path.parent)
 
     @contextlib.contextmanager
     def _written(self, name: str, data: bytes) -> Iterator[tuple[Path, Path]]:
@@ -187,7 +186,7 @@ class FolderStore(ObjectsStore):
         path = self._folder / name
         for missing in reversed([each for each in path.parents if not each.exists()]):
             missing.mkdir(exist_ok=True, mode=0o700)
-            content_store.sync_folder(missing.parent)
+            platform.sync_path(missing.parent)
         # obstore ignores files with such names, because it creates them itself.
         written = path.with_name(f"{path.name}#{os.getpid()}{next(self._count)}")
         try:
@@ -196,7 +195,7 @@ class FolderStore(ObjectsStore):
                 view = memoryview(data)
                 while view:
                     view = view[os.write(descriptor, view) :]
-                os.fsync(descriptor)
+                platform.sync_file(descriptor)
             finally:
                 os.close(descriptor)
             yield written, path

@@ -12,7 +12,7 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
-from sixfold import errors
+from sixfold import errors, platform
 
 
 class PrivateFileError(errors.UsageError):
@@ -38,7 +38,7 @@ def write_new(path: Path, content: bytes) -> bool:
             os.link(draft, path)
         except FileExistsError:
             return False
-        _sync_folder(path.parent)
+        platform.sync_path(path.parent)
         return True
 
 
@@ -55,11 +55,11 @@ def replace(path: Path, content: bytes, *, wipe: bool = False) -> None:
                 raise PrivateFileError(f"{path} cannot be written: it is not a regular file; choose another path")
             old = stack.enter_context(path.open("r+b")) if wipe else None
         os.replace(draft, path)
-        _sync_folder(path.parent)
+        platform.sync_path(path.parent)
         if old is not None:
             old.write(bytes(os.fstat(old.fileno()).st_size))
             old.flush()
-            os.fsync(old.fileno())
+            platform.sync_file(old.fileno())
 
 
 def check(path: Path) -> None:
@@ -90,7 +90,7 @@ def _draft(path: Path, content: bytes) -> Iterator[Path]:
                 os.fchmod(descriptor, 0o600)  # the umask may have removed permissions
                 file.write(content)
                 file.flush()
-                os.fsync(descriptor)
+                platform.sync_file(descriptor)
             yield draft
         finally:
             draft.unlink(missing_ok=True)
@@ -102,12 +102,3 @@ def _refused(path: Path, error: OSError) -> PrivateFileError:
     return PrivateFileError(
         f"{path} cannot be written: {error.strerror}; check the free space and the permissions of the folder"
     )
-
-
-def _sync_folder(folder: Path) -> None:
-    """Syncs a folder, which makes renames durable."""
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

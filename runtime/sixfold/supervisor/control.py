@@ -8,16 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+import sys
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Literal, Protocol, Self
+from typing import Any, Literal, Protocol, Self
 
 import msgspec
 import structlog
 
-from sixfold import errors
+from sixfold import errors, platform
 from sixfold.waits import Wait
 
 Action = Literal["start", "stop", "remove", "plan", "status", "down"]
@@ -195,7 +194,7 @@ async def remove(data_dir: Path, name: str) -> None:
 
 async def _exchange(data_dir: Path, asked: Request) -> Reply:
     try:
-        with address(data_dir) as path:
+        with platform.socket_address(data_dir / FOLDER / SOCKET) as path:
             reader, writer = await asyncio.open_unix_connection(path, limit=_REPLY_BYTES_MAX)
     except OSError as error:
         raise NoSystemError(f"no system runs on {data_dir}; start it with `sixfold up`, or check --data-dir") from error
@@ -210,19 +209,6 @@ async def _exchange(data_dir: Path, asked: Request) -> Reply:
     if not line:
         raise ControlError(f"the system on {data_dir} ended during the request to {asked.action}")
     return msgspec.json.decode(line, type=Reply)
-
-
-@contextmanager
-def address(data_dir: Path) -> Iterator[str]:
-    """Yields a short path to the supervisor's control socket, through `/proc/self/fd`.
-
-    The real path may be longer than the 108 bytes that the address of a Unix socket allows.
-    """
-    descriptor = os.open(data_dir / FOLDER, os.O_PATH | os.O_DIRECTORY)
-    try:
-        yield f"/proc/self/fd/{descriptor}/{SOCKET}"
-    finally:
-        os.close(descriptor)
 
 
 # The server side: a Unix socket that only the owner of the data directory can open.
@@ -260,8 +246,10 @@ class ControlServer:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         (folder / SOCKET).unlink(missing_ok=True)  # left by a killed supervisor; this one holds the lock
         folder.chmod(0o700)
-        with address(self._data_dir) as path:
-            self._server = await asyncio.start_unix_server(self._accept, path, limit=_REQUEST_BYTES_MAX)
+        # From 3.13, asyncio deletes the socket by its address, which is no longer valid by then.
+        options: dict[str, Any] = {"cleanup_socket": False} if sys.version_info >= (3, 13) else {}
+        with platform.socket_address(folder / SOCKET) as path:
+            self._server = await asyncio.start_unix_server(self._accept, path, limit=_REQUEST_BYTES_MAX, **options)
         (folder / SOCKET).chmod(0o600)
         return self
 

@@ -51,6 +51,8 @@ LISTEN_VARIABLE = "SIXFOLD_LISTEN_FD"
 """Listening socket of the gateway."""
 TERMINAL_VARIABLE = "SIXFOLD_TERMINAL"
 """Set if the process logs to the supervisor's terminal instead of a file."""
+RELOADER_VARIABLE = "SIXFOLD_RELOADER_PID"
+"""Pid of `sixfold run --reload`. Its child ends with that process, also after a SIGKILL."""
 READY = b"ready\n"
 ALIVE = b"."
 ALIVE_S = 15.0

@@ -8,8 +8,6 @@ same memory layout and the same seed of `hash`.
 
 from __future__ import annotations
 
-import contextlib
-import ctypes
 import gc
 import importlib
 import logging
@@ -22,9 +20,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 import msgspec
-import setproctitle
 
-from sixfold import capability, extras
+from sixfold import capability, extras, platform
 from sixfold.supervisor import spawn
 from sixfold.supervisor.spawn import Answer, Request
 from sixfold.telemetry import logs
@@ -52,8 +49,10 @@ def fork_server(
     argument `first` of the class `ForkSpawner`, and give that class the same `modules` and `only`, which select what is
     imported. In forked processes, this function never returns: it raises SystemExit after their work.
     """
+    if not spawn.supports_fork_server():
+        return None
     preload(only, modules)
-    if not spawn.supports_fork_server() or _threads() != 1:
+    if platform.count_threads() != 1:
         return None
     ours, theirs = socket.socketpair()
     log.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -65,7 +64,7 @@ def fork_server(
         ours.setblocking(False)
         return spawn.ForkServer(pid, ours)
     ours.close()
-    setproctitle.setproctitle(f"sixfold forkserver of {parent}")  # before the environment changes, see `main`
+    _set_title(f"sixfold forkserver of {parent}")  # before the environment changes, see `main`
     for name in os.environ.keys() - environment.keys():
         del os.environ[name]
     os.setsid()
@@ -77,18 +76,23 @@ def fork_server(
 def main() -> None:
     """Runs the fork server when it is started as a separate program instead of being forked."""
     # Before the environment changes; otherwise setproctitle does not find the memory of the command line.
-    setproctitle.setproctitle(f"sixfold forkserver of {os.getppid()}")
+    _set_title(f"sixfold forkserver of {os.getppid()}")
     channel = take_channel()
     preload(sys.argv[1].split(",") if sys.argv[1] else (), sys.argv[2:])
-    if (threads := _threads()) != 1:
+    if (threads := platform.count_threads()) != 1:
         sys.exit(
             f"{threads} threads run after the imports, and a fork would keep one; an installed capability starts them"
         )
     serve_and_run(channel)
 
 
-def _threads() -> int:
-    return len(os.listdir("/proc/self/task"))
+def _set_title(title: str, short_name: str = "") -> None:
+    """Sets the command line that `ps` shows for this process, and the short name that `top` shows."""
+    import setproctitle  # only here: on macOS, its import starts system libraries that do not survive `--detach`
+
+    setproctitle.setproctitle(title)
+    if short_name:
+        setproctitle.setthreadtitle(short_name)
 
 
 def _freeze() -> None:
@@ -98,17 +102,17 @@ def _freeze() -> None:
     cache of attribute lookups is cleared, because replacing its entries would write to the old ones. Gaps between
     existing objects are filled, so that new objects are written to new pages.
     """
-    sys._clear_type_cache()
+    if sys.version_info >= (3, 13):
+        sys._clear_internal_caches()
+    else:
+        sys._clear_type_cache()
     gc.collect()
     _FILLERS.extend(_fillers())
     gc.freeze()
     gc.enable()
-    with contextlib.suppress(AttributeError):  # only glibc has this function
-        ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)  # otherwise each thread keeps some free memory of its own
+    platform.use_one_malloc_arena()
 
 
-_M_ARENA_MAX = -8
-"""Of malloc.h. See mallopt(3)."""
 _FILLERS: list[bytes] = []
 _FILLERS_MAX = 2_000
 """Limit for each size. It is reached only with another allocator (PYTHONMALLOC)."""
@@ -189,9 +193,7 @@ def prepare_shared_memory(known: capability.Catalog) -> None:
 
 def receive_request(channel: socket.socket) -> tuple[Request, list[int]] | None:
     """Receives the supervisor's next request and its file descriptors; None if the supervisor has ended."""
-    head, descriptors, _flags, _ = socket.recv_fds(
-        channel, spawn.LENGTH.size, spawn.DESCRIPTORS_MAX, socket.MSG_CMSG_CLOEXEC
-    )
+    head, descriptors, _flags, _ = socket.recv_fds(channel, spawn.LENGTH.size, spawn.DESCRIPTORS_MAX)
     data = b""
     while len(head) < spawn.LENGTH.size:
         if not (more := channel.recv(spawn.LENGTH.size - len(head))):
@@ -301,8 +303,7 @@ def prepare_process(request: Request, descriptors: list[int]) -> None:
     sys.stdout = os.fdopen(1, "w", buffering=1 if os.environ.get("PYTHONUNBUFFERED") else -1, closefd=False)
     sys.stderr = os.fdopen(2, "w", buffering=1, errors="backslashreplace", closefd=False)
     sys.argv[1:] = request.arguments
-    setproctitle.setproctitle(" ".join(request.command)[: spawn.TITLE_BYTES_MAX])
-    setproctitle.setthreadtitle(short(request.name))
+    _set_title(" ".join(request.command)[: spawn.TITLE_BYTES_MAX], short(request.name))
 
 
 def _redirect(output: int, errors: int) -> None:

@@ -20,7 +20,7 @@ from typing import Any
 import msgspec
 import structlog
 
-from sixfold import bus
+from sixfold import bus, platform
 from sixfold import clock as clocks
 from sixfold.supervisor import control, entrypoint, spawn
 from sixfold.supervisor.child import Child, State
@@ -88,19 +88,13 @@ async def stop_detached(data_dir: Path) -> bool:
 
 
 def _holds(pid: int, descriptor: int) -> bool:
-    """Whether process `pid` holds a lock on the file of `descriptor`. Always true on systems without /proc/locks.
+    """Whether process `pid` holds a lock on the file of `descriptor`.
 
-    It reads /proc/locks, which also lists the locks of processes in other sandboxes. The open files of such processes
-    cannot be read.
+    A system that does not list locks runs no deployment scripts, which could change the pid in the file. There, every
+    pid of a single process is accepted.
     """
-    inode = str(os.fstat(descriptor).st_ino)
-    try:
-        lines = Path("/proc/locks").read_text().splitlines()
-    except OSError:
-        return True
-    # 1: FLOCK  ADVISORY  WRITE 708 08:01:1048 0 EOF (proc_locks(5))
-    locks = [line.split()[-4:-2] for line in lines]
-    return any((holder, file.rpartition(":")[2]) == (str(pid), inode) for holder, file in locks)
+    holders = platform.lock_holders(descriptor)
+    return pid > 0 if holders is None else pid in holders
 
 
 def names_of(function: str, count: int, prefix: str | None) -> list[str]:

@@ -7,14 +7,13 @@ For the supervisor, a forked process is like an executed one. The fork server's 
 kernel makes the supervisor their parent (`PR_SET_CHILD_SUBREAPER`). So exit codes and signals work as usual, also after
 `kill -9`. If the fork server ends, the forked processes continue, and the next start creates a new fork server.
 
-Only commands that begin with Python's `-P -m` are forked. On systems other than Linux, all commands are executed.
+Only commands that begin with Python's `-P -m` are forked. Without Linux's features, all commands are executed.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import ctypes
 import os
 import signal
 import socket
@@ -27,6 +26,8 @@ from typing import NamedTuple, Protocol, Self
 
 import msgspec
 import structlog
+
+from sixfold import platform
 
 # The protocol between the supervisor and its fork server: requests with file descriptors, and answers.
 #
@@ -116,8 +117,6 @@ AWS Lambda's, and those that libraries import only at first use."""
 FORKSERVER = "forkserver"
 """Name of the fork server in logs."""
 _MODULE = "sixfold.supervisor.forkserver"
-_PR_SET_CHILD_SUBREAPER, _PR_GET_CHILD_SUBREAPER = 36, 37
-"""From linux/prctl.h; see prctl(2)."""
 _STOP_S = 5.0
 _IMPORTS_S = 60.0
 """Timeout for the fork server's imports, on a busy machine. After it, processes are executed."""
@@ -339,18 +338,17 @@ class Forked:
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
-        self._descriptor = os.pidfd_open(pid)
+        self._descriptor = platform.open_process(pid)
         self._code: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         asyncio.get_running_loop().add_reader(self._descriptor, self._reap)
 
     def _reap(self) -> None:
-        found = os.waitid(os.P_PIDFD, self._descriptor, os.WEXITED | os.WNOHANG)
-        if found is None:
+        pid, status = os.waitpid(self.pid, os.WNOHANG)
+        if not pid:
             return
         asyncio.get_running_loop().remove_reader(self._descriptor)
         os.close(self._descriptor)
-        exited = found.si_code == os.CLD_EXITED
-        self._code.set_result(found.si_status if exited else -found.si_status)
+        self._code.set_result(os.waitstatus_to_exitcode(status))
 
     @property
     def returncode(self) -> int | None:
@@ -359,7 +357,7 @@ class Forked:
     def send_signal(self, number: int, /) -> None:
         if self._code.done():
             raise ProcessLookupError(f"process {self.pid} has ended")
-        signal.pidfd_send_signal(self._descriptor, number)
+        platform.signal_process(self._descriptor, number)
 
     async def wait(self) -> int:
         return await asyncio.shield(self._code)
@@ -379,14 +377,13 @@ def _has_ended(channel: socket.socket) -> bool:
 
 
 def supports_fork_server() -> bool:
-    """Whether this system supports fork servers. They need process descriptors (pidfd) and the adoption of orphans."""
-    if not sys.platform.startswith("linux"):
+    """Whether this system supports fork servers. They need /proc, process descriptors and the adoption of orphans."""
+    if not (platform.has_procfs() and platform.has_process_descriptors()):
         return False
     try:
-        os.close(os.pidfd_open(os.getpid()))
         with _adopting():
             pass
-    except OSError:
+    except (OSError, platform.UnsupportedPlatformError):
         return False
     return True
 
@@ -398,7 +395,7 @@ class _Asking:
     """
 
     count = 0
-    was = 0
+    was = False
 
 
 @contextlib.contextmanager
@@ -408,20 +405,11 @@ def _adopting() -> Iterator[None]:
     The process must not stay a subreaper: it would have to reap all orphans, for example those that a build leaves.
     """
     if not _Asking.count:
-        _Asking.was = _adopt_orphans(1)
+        _Asking.was = platform.set_subreaper(True)
     _Asking.count += 1
     try:
         yield
     finally:
         _Asking.count -= 1
         if not _Asking.count:
-            _adopt_orphans(_Asking.was)
-
-
-def _adopt_orphans(wanted: int) -> int:
-    """Sets (1) or clears (0) Linux's child-subreaper flag of this process. Returns the previous value."""
-    prctl = ctypes.CDLL(None, use_errno=True).prctl
-    was = ctypes.c_int()
-    if prctl(_PR_GET_CHILD_SUBREAPER, ctypes.byref(was), 0, 0, 0) or prctl(_PR_SET_CHILD_SUBREAPER, wanted, 0, 0, 0):
-        raise OSError(ctypes.get_errno(), "the system rejects the adoption of orphans (prctl)")
-    return was.value
+            platform.set_subreaper(_Asking.was)

@@ -1,15 +1,13 @@
 """Calls a function's handler: in the event loop, in a thread, or in a child process.
 
 A child process reads calls from a socket and writes results to it, each as a pickle with its length in front. Its
-output goes to the output of the parent. The kernel kills it when its parent dies.
+output goes to the output of the parent. It is killed when its parent dies.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import contextvars
-import ctypes
 import importlib
 import importlib.util
 import inspect
@@ -28,7 +26,7 @@ from typing import Any, BinaryIO, cast
 
 import structlog
 
-from sixfold import errors
+from sixfold import errors, platform
 from sixfold.bus.base import Record, TopicPartition
 from sixfold.context import BatchContext, Context
 from sixfold.function import AnyFunction, Function
@@ -39,7 +37,6 @@ from sixfold_events import Event, Tombstone
 from sixfold_events.type_registry import TypeRegistry
 
 LENGTH = struct.Struct(">I")
-_PR_SET_PDEATHSIG = 1
 
 
 @dataclass(frozen=True)
@@ -200,11 +197,7 @@ def main() -> None:
     Answers requests to call the handler until the parent closes the socket or dies. The socket's file descriptor is the
     first command-line argument.
     """
-    parent = os.getppid()
-    if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != parent:
-        return  # the parent died before this request to the kernel
+    platform.end_with_parent(os.getppid(), signal.SIGKILL)
     channel = socket.socket(fileno=int(sys.argv[1]))
     channel.set_inheritable(False)
     requests, replies = channel.makefile("rb"), channel.makefile("wb")
@@ -306,8 +299,7 @@ class ChildProcess(asyncio.SubprocessProtocol):
     def kill(self) -> None:
         """Kills the process and all its children."""
         if self.running:
-            with contextlib.suppress(ProcessLookupError, PermissionError):
-                os.killpg(self.pid, signal.SIGKILL)
+            platform.signal_group(self.pid, signal.SIGKILL)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Stores the transport and the process id. asyncio calls this when the child process has started."""

@@ -250,14 +250,11 @@ def test_reload_finds_modules_in_the_current_directory(sixfold: Sixfold, monkeyp
     assert run.roots_of(["orders:accept", "no_init.orders:accept"]) == [folder, folder / "no_init"]
 
 
-def test_the_functions_end_if_reload_is_killed(tmp_path: Path) -> None:
-    child = "import select; print('ready', flush=True); select.select([], [], [], 30); print('still here')"
-    command = f"run.run_reloading({[sys.executable, '-c', child]}, [run.Path({str(tmp_path)!r})])"
-    program = f"from sixfold.cli import base, run; base.run({command})"
-    with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True) as parent:
-        until(parent, "ready")
-        parent.kill()
-        assert parent.communicate()[0] == ""
+def test_the_functions_end_if_reload_is_killed(sixfold: Sixfold) -> None:
+    process = sixfold.start("run", "--reload", str(sixfold.app))
+    until(process, "ready")
+    process.kill()
+    assert "action=ended" in process.communicate(timeout=60)[0]
 
 
 def test_a_syntax_error_is_reported_with_its_line(tmp_path: Path) -> None:

@@ -14,6 +14,7 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
+from sixfold import platform
 from sixfold.errors import SixfoldError
 from sixfold.files import private_files
 
@@ -32,9 +33,10 @@ def pinned(place: Path, top: Path) -> Iterator[Path]:
     Deployment scripts, and processes that they leave running, can change the contents of the folder `top` at any time.
     Such a change cannot redirect the yielded path. Raises OutsideRootError if `place` is not within `top`.
     """
-    handle = os.open(place, os.O_PATH)
+    platform.require_procfs("a deployment")
+    handle = platform.open_path(place)
     try:
-        path = Path(f"/proc/self/fd/{handle}")
+        path = platform.descriptor_path(handle)
         if not path.readlink().is_relative_to(top.resolve()):
             raise OutsideRootError(f"{place} leads out of {top} through a symbolic link")
         yield path

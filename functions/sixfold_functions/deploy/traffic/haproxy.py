@@ -8,12 +8,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import csv
-import os
 import re
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
+from sixfold import platform
 from sixfold.errors import SixfoldError
 from sixfold_functions.deploy.traffic.servers import CHECK, Server, Status
 
@@ -106,11 +106,8 @@ async def ask(socket: str, command: str) -> str:
 async def _connect(socket: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     if tcp := TCP_SOCKET.fullmatch(socket):
         return await asyncio.open_connection(tcp[1], int(tcp[2]))
-    descriptor = os.open(socket, os.O_PATH)  # the path itself may be longer than a socket address
-    try:
-        return await asyncio.open_unix_connection(f"/proc/self/fd/{descriptor}")
-    finally:
-        os.close(descriptor)
+    with platform.socket_address(Path(socket)) as address:
+        return await asyncio.open_unix_connection(address)
 
 
 async def read(socket: str, backend: str) -> Reading:
@@ -155,8 +152,5 @@ def old_processes(socket: str, pid: int, earlier: Iterable[int] = ()) -> list[in
 
 def _command_of(pid: int) -> list[str]:
     """Returns the command line of the process `pid`; empty if it has ended or is not HAProxy."""
-    try:
-        words = Path(f"/proc/{pid}/cmdline").read_text(errors="replace").split("\0")
-    except OSError:
-        return []
+    words = platform.read_process_file(pid, "cmdline").decode(errors="replace").split("\0")
     return words if "haproxy" in Path(words[0]).name else []

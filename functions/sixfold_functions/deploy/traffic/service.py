@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ctypes
 import os
 import signal
 import socket
 
 import structlog
 
+from sixfold import platform
 from sixfold.bus import Bus
 from sixfold.errors import UsageError
 from sixfold.files import private_files
@@ -33,8 +33,6 @@ STOP_S = 2.0
 """Time for requests to end when the service stops."""
 _POLL_S = 0.02
 _BACKLOG = 4096
-_PR_SET_PDEATHSIG = 1
-"""From linux/prctl.h; see prctl(2)."""
 
 
 async def current(bus: Bus, registry: TypeRegistry) -> list[dict[str, str]]:
@@ -99,8 +97,8 @@ async def _start(
 
     Appends the new process to `children`. Raises HAProxyError.
     """
+    platform.require_procfs("a load balancer")
     found, folder = await asyncio.to_thread(programs), balancer.folder(process.data_dir)
-    prctl = ctypes.CDLL(None).prctl
     async with balancer.lock(process.data_dir).held(process.clock):
         private_files.write_new(
             folder / haproxy.CONFIGURATION,
@@ -115,7 +113,7 @@ async def _start(
             env={**found.environment, haproxy.LISTEN_VARIABLE: str(listener.fileno())},
             pass_fds=[listener.fileno()],
             start_new_session=True,
-            preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0),  # it must not outlive the service
+            preexec_fn=platform.parent_death_hook(signal.SIGKILL),  # it must not outlive the service
         )
         children.append(child)
         deadline_s = process.clock.monotonic() + START_S

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import functools
 import os
 import re
@@ -18,7 +17,7 @@ import subprocess
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from pathlib import Path
 
-from sixfold import errors
+from sixfold import errors, platform
 from sixfold.capability import Problem
 from sixfold_functions.git import reflog
 from sixfold_functions.git.settings import GitSettings
@@ -93,7 +92,9 @@ def serving_environment(
 
 def configuration(repository: Path, settings: GitSettings) -> dict[str, str]:
     """Returns the git settings for every command in `repository`. They override the repository's `config` file."""
-    durable = {"core.fsync": "all"} if version() >= (2, 36) else {"core.fsyncObjectFiles": "true"}
+    durable = {"core.fsync": "all", "core.fsyncMethod": "fsync"}  # the default method on macOS is not durable
+    if version() < (2, 36):
+        durable = {"core.fsyncObjectFiles": "true"}
     return {
         "safe.directory": str(repository),
         "safe.bareRepository": "all",
@@ -159,7 +160,7 @@ class GitProcess:
         self._child = child
         self._loop = asyncio.get_running_loop()
         self._exited = asyncio.Event()
-        self._handle = os.pidfd_open(child.pid)
+        self._handle = platform.watch_child(child)
         self._loop.add_reader(self._handle, self._on_exit)
         for pipe in (child.stdin, child.stdout, child.stderr):
             if pipe is not None:
@@ -214,8 +215,7 @@ class GitProcess:
     def signal(self, number: int) -> None:
         """Sends a signal to the process, if it still runs, and to everything that it started."""
         if self._child.returncode is None:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(self._child.pid, number)
+            platform.signal_group(self._child.pid, number)
 
     def lower_priority(self) -> None:
         with contextlib.suppress(OSError):
@@ -224,8 +224,7 @@ class GitProcess:
     def widen_output(self) -> None:
         """Enlarges the output pipe from 64 KiB to a whole chunk, so that this process wakes up less often."""
         assert self._child.stdout is not None
-        with contextlib.suppress(OSError):
-            fcntl.fcntl(self._child.stdout, fcntl.F_SETPIPE_SZ, CHUNK_BYTES)
+        platform.resize_pipe(self._child.stdout.fileno(), CHUNK_BYTES)
 
     async def read(self, *, errors: bool = False) -> bytes:
         """Returns the next part of the output, or of the errors; empty at the end."""

@@ -15,6 +15,7 @@ import re
 from collections.abc import AsyncIterable, AsyncIterator
 from pathlib import Path
 
+from sixfold import platform
 from sixfold.files import content_store
 from sixfold_functions.git.storage.errors import LfsObjectError
 
@@ -57,7 +58,7 @@ def _create(record: Path) -> None:
         folder.mkdir(mode=0o700, exist_ok=True)
     record.touch()
     for folder in (record.parent, record.parent.parent):
-        content_store.sync_folder(folder)
+        platform.sync_path(folder)
 
 
 async def _checked(oid: str, size_bytes: int, chunks: AsyncIterable[bytes]) -> AsyncIterator[bytes]:

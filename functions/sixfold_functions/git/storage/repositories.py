@@ -22,7 +22,7 @@ from dulwich.objects import Blob, Commit, ObjectID, Tag, Tree
 from dulwich.refs import DiskRefsContainer, Ref, check_ref_format
 from dulwich.repo import Repo
 
-from sixfold import errors
+from sixfold import errors, platform
 from sixfold.files import content_store, private_files, system_file
 from sixfold_functions.git import reflog
 from sixfold_functions.git.settings import GitSettings, ssh_address
@@ -113,7 +113,7 @@ class GitRepositories:
                 if await asyncio.to_thread(target.exists):
                     raise exists from None
                 raise
-            await asyncio.to_thread(content_store.sync_folder, self.folder)
+            await asyncio.to_thread(platform.sync_path, self.folder)
         finally:
             shutil.rmtree(partial, ignore_errors=True)
         return target
@@ -165,13 +165,13 @@ class GitRepositories:
                 if await asyncio.to_thread(target.exists):
                     raise self._exists(new) from None
                 raise
-            await asyncio.to_thread(content_store.sync_folder, self.folder)
+            await asyncio.to_thread(platform.sync_path, self.folder)
 
     async def delete(self, name: str) -> None:
         """Waits for running pushes, then deletes a repository atomically. Raises RepositoryBusyError."""
         async with self.writing(name, exclusive=True) as path:
             await asyncio.to_thread(path.rename, self.folder / f".deleted-{secrets.token_hex(8)}")
-            await asyncio.to_thread(content_store.sync_folder, self.folder)
+            await asyncio.to_thread(platform.sync_path, self.folder)
         await asyncio.to_thread(self.remove_deleted)
 
     def remove_deleted(self) -> None:
@@ -383,9 +383,8 @@ def _finish(partial: Path, target: Path, values: dict[str, str]) -> None:
             file.write(f"[{section}]\n\t{name} = {value}\n")
     _give_id(partial)
     for name in ("HEAD", "config"):  # `git init` does not sync them
-        with (partial / name).open("rb") as written:
-            os.fsync(written.fileno())
-    content_store.sync_folder(partial)
+        platform.sync_path(partial / name)
+    platform.sync_path(partial)
     partial.rename(target)
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import itertools
 import os
 import re
@@ -20,6 +19,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from sixfold import platform
 from sixfold.errors import SixfoldError
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseDefined
@@ -201,7 +201,6 @@ FRAME_BYTES_MAX = 64 << 20
 _ID_BYTES = 16
 _FOLDER = -1
 _ZEROS = bytes(CHUNK_BYTES)
-_FICLONE = 0x40049409
 _OF_ONE_SERVER = re.compile(r"(binlog|relay)\..*|.*\.(info|sock|pid)|ibtmp1")
 """Files that only the server that wrote them needs. They are at the top of the data directory."""
 
@@ -312,7 +311,7 @@ def copy_files(source: Path, data: Path) -> None:
         if size_bytes == _FOLDER:
             (data / name).mkdir(mode=0o700)
             continue
-        with contextlib.suppress(OSError), (source / name).open("rb") as old, (data / name).open("xb") as new:
-            fcntl.ioctl(new, _FICLONE, old.fileno())
-            continue
+        with (source / name).open("rb") as old, (data / name).open("wb") as new:
+            if platform.clone_file(old.fileno(), new.fileno()):
+                continue
         shutil.copyfile(source / name, data / name)

@@ -14,7 +14,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from sixfold import errors
+from sixfold import errors, platform
 from sixfold.cli import base, output
 from sixfold.cli.progress import reporting
 from sixfold.process import Process
@@ -246,10 +246,10 @@ def shell(
             data = topics.folder_of(process.data_dir, database.name) / "servers" / primary.server / "data"
             if not data.is_dir():
                 raise DatabaseError(f"the primary runs at {primary.host}; use --operator there")
-            folder = os.open(data, os.O_PATH)  # the whole path may be too long for a socket's address
+            folder = platform.open_path(data)  # the whole path may be too long for a socket's address
             os.set_inheritable(folder, True)
             login = f"user={engine.OPERATOR}\npassword={secrets.password(engine.OPERATOR)}"
-            return f"[client]\nsocket=/proc/self/fd/{folder}/{engine.SOCKET}\n{login}\n".encode()
+            return f"[client]\nsocket={platform.descriptor_path(folder) / engine.SOCKET}\n{login}\n".encode()
 
     content = base.run(options())
     try:
@@ -259,7 +259,7 @@ def shell(
         output.fail(error)
     with keys.memory_file(content) as descriptor:
         os.set_inheritable(descriptor, True)
-        words = [programs.path("mariadb"), f"--defaults-file=/proc/self/fd/{descriptor}"]
+        words = [programs.path("mariadb"), f"--defaults-file={platform.descriptor_path(descriptor)}"]
         words += [f"--execute={execute}"] if execute else []
         os.execve(words[0], words, {**os.environ, **programs.environment})  # noqa: S606 (no shell is wanted)
 

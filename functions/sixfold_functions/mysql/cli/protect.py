@@ -25,7 +25,7 @@ from rich.table import Table
 from rich.text import Text
 
 from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, platform
 from sixfold.cli import base, output
 from sixfold.files import private_files
 from sixfold.files.lock import FileLock, LockHeldError
@@ -331,7 +331,7 @@ async def _load(
         async def spawn(program: str, login: bytes, *words: str, stdin: int, stdout: int) -> asyncio.subprocess.Process:
             options = stack.enter_context(keys.memory_file(login))
             child = await asyncio.create_subprocess_exec(
-                *(copy.programs.path(program), f"--defaults-file=/proc/self/fd/{options}", *words),
+                *(copy.programs.path(program), f"--defaults-file={platform.descriptor_path(options)}", *words),
                 stdin=stdin,
                 stdout=stdout,
                 stderr=log,
@@ -344,7 +344,8 @@ async def _load(
 
         log = stack.enter_context(keys.memory_file(b""))  # not on disk: an error's text may contain user data
         source = _option_file(host=server.host, port=server.port, protocol="tcp", user=server.user, password=password)
-        tls = (f"--ssl-ca=/proc/self/fd/{ca_file}", "--ssl-verify-server-cert") if server.ca_pem else ("--skip-ssl",)
+        ca_path = platform.descriptor_path(ca_file)
+        tls = (f"--ssl-ca={ca_path}", "--ssl-verify-server-cert") if server.ca_pem else ("--skip-ssl",)
         target = _option_file(socket=engine.SOCKET, user=engine.OPERATOR, password=secrets.password(engine.OPERATOR))
         dump = await spawn("mariadb-dump", source, *tls, *_DUMP, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
         load = await spawn("mariadb", target, *_LOAD, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import os
 import ssl
 import struct
 from collections.abc import Iterable
 from pathlib import Path
 
+from sixfold import platform
 from sixfold_functions.mysql.errors import ProtocolError, SqlError
 
 PACKET_BYTES_MAX = 0xFFFFFF
@@ -204,11 +204,8 @@ async def connect(
     """Logs in at a host and port, or at a Unix socket. Raises SqlError or ProtocolError."""
     try:
         if isinstance(address, Path):
-            folder = os.open(address.parent, os.O_PATH)  # the whole path may be too long for a socket's address
-            try:
-                streams = await asyncio.open_unix_connection(f"/proc/self/fd/{folder}/{address.name}", limit=READ_BYTES)
-            finally:
-                os.close(folder)
+            with platform.socket_address(address) as path:
+                streams = await asyncio.open_unix_connection(path, limit=READ_BYTES)
         else:
             streams = await asyncio.open_connection(*address, limit=READ_BYTES)
     except OSError as error:

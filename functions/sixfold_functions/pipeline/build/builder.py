@@ -19,7 +19,7 @@ from typing import Any, NoReturn, TypeVar
 
 import msgspec
 
-from sixfold import errors
+from sixfold import errors, platform
 from sixfold.bus.base import BusError
 from sixfold.files import archive, yaml_document
 from sixfold.files.lock import FileLock
@@ -138,7 +138,8 @@ class Build:
         """Removes the processes, the container and the files that an interrupted attempt of this build has left."""
         if not (self._folder / folders.STARTS).exists():
             return
-        await asyncio.to_thread(processes.end_marked, self._work.run)
+        if platform.has_procfs():  # otherwise no command has started
+            await asyncio.to_thread(processes.end_marked, self._work.run)
         with contextlib.suppress(buildspec.ConfigurationError):
             if buildspec.options_of(self._work.action).image:
                 await isolation.remove_container(self._work.run)

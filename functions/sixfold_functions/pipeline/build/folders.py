@@ -17,8 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import ParamSpec, TypeVar
 
-from sixfold import errors
-from sixfold.files import content_store
+from sixfold import errors, platform
 from sixfold.files.lock import FileLock, LockHeldError
 
 LOG, TESTS, RESULT, STARTS, LOCK, FILES = "log", "tests.json", "result.json", "starts", "lock", "files"
@@ -100,9 +99,9 @@ def write(path: Path, content: bytes) -> None:
     with partial.open("wb") as file:
         file.write(content)
         file.flush()
-        os.fsync(file.fileno())
+        platform.sync_file(file.fileno())
     partial.replace(path)
-    content_store.sync_folder(path.parent)
+    platform.sync_path(path.parent)
 
 
 async def in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:

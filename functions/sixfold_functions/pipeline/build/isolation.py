@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from sixfold import errors
+from sixfold import errors, platform
 from sixfold_functions import sandbox
 from sixfold_functions.pipeline.build.build_user import BuildUser
 from sixfold_functions.pipeline.build.processes import MARK
@@ -63,8 +63,9 @@ def plan(
 ) -> Isolation:
     """Decides how to isolate a build: in a container if `options` names an image, else in a sandbox if possible.
 
-    A build in a sandbox can also read the paths in `readable`. Raises IsolationError.
+    A build in a sandbox can also read the paths in `readable`. Raises IsolationError and UnsupportedPlatformError.
     """
+    platform.require_procfs("a build")  # otherwise its limits would not hold
     if options.image:
         return _container(run, folder, options, user)
     environment = {name: os.environ[name] for name in _PASSED_ON if name in os.environ}

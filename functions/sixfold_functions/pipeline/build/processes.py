@@ -1,4 +1,4 @@
-"""Finds the processes of a build, measures what they use, and kills them. Finds none on systems without /proc.
+"""Finds the processes of a build, measures what they use, and kills them. It needs Linux's /proc.
 
 Source: proc(5).
 """
@@ -12,6 +12,8 @@ import signal
 import stat
 from collections.abc import Iterable
 
+from sixfold import platform
+
 MARK = "SIXFOLD_ACTION_EXECUTION"
 """Id of the action execution, set for all processes that a build starts, so that they can be found and ended."""
 
@@ -19,7 +21,7 @@ MARK = "SIXFOLD_ACTION_EXECUTION"
 def marked(run: str) -> list[int]:
     """Returns the pids of the processes whose environment variables contain the build id `run`."""
     mark = f"{MARK}={run}".encode()
-    return [pid for pid in _all() if mark in _read(pid, "environ").split(b"\0")]
+    return [pid for pid in _all() if mark in platform.read_process_file(pid, "environ").split(b"\0")]
 
 
 def end_marked(run: str) -> None:
@@ -45,7 +47,7 @@ def init_of(run: str, starter: int) -> int | None:
     All other processes of the build descend from it, and end with it. In a sandbox, it is a child of the process
     `starter`. In a container, it is found by its environment variables, which takes longer.
     """
-    children = [int(each) for each in _read(starter, f"task/{starter}/children").split()]
+    children = [int(each) for each in platform.read_process_file(starter, f"task/{starter}/children").split()]
     return _first_init(children) or _first_init(marked(run))
 
 
@@ -61,7 +63,7 @@ def below(first: int, uid: int | None = None) -> list[int]:
     """Returns the pids of the process `first`, of all processes of the user `uid`, and of their descendants."""
     children, found = collections.defaultdict(list), {first}
     for pid in _all():
-        if fields := _read(pid, "stat").rpartition(b")")[2].split(maxsplit=2):
+        if fields := platform.read_process_file(pid, "stat").rpartition(b")")[2].split(maxsplit=2):
             children[int(fields[1])].append(pid)
         if uid is not None and _fields(pid, "status").get(b"Uid", [])[:1] == [b"%d" % uid]:
             found.add(pid)
@@ -95,31 +97,21 @@ def unnamed_bytes(pids: Iterable[int]) -> int:
     sizes = {}
     for pid in pids:
         with contextlib.suppress(OSError):
-            for name in os.listdir(f"/proc/{pid}/fd"):
+            for name in os.listdir(platform.process_path(pid, "fd")):
                 with contextlib.suppress(OSError):
-                    found = os.stat(f"/proc/{pid}/fd/{name}")
+                    found = os.stat(platform.process_path(pid, f"fd/{name}"))
                     if stat.S_ISREG(found.st_mode) and not found.st_nlink:
                         sizes[found.st_dev, found.st_ino] = found.st_blocks * 512
     return sum(sizes.values())
 
 
 def _all() -> list[int]:
-    try:
-        return [int(name) for name in os.listdir("/proc") if name.isdigit() and int(name) != os.getpid()]
-    except OSError:
-        return []
-
-
-def _read(pid: int, name: str) -> bytes:
-    try:
-        with open(f"/proc/{pid}/{name}", "rb", buffering=0) as file:
-            return file.read()
-    except OSError:
-        return b""
+    return [pid for pid in platform.process_ids() if pid != os.getpid()]
 
 
 def _fields(pid: int, name: str) -> dict[bytes, list[bytes]]:
-    return {key: rest.split() for key, _, rest in (line.partition(b":") for line in _read(pid, name).split(b"\n"))}
+    lines = platform.read_process_file(pid, name).split(b"\n")
+    return {key: rest.split() for key, _, rest in (line.partition(b":") for line in lines)}
 
 
 def _bytes(fields: dict[bytes, list[bytes]], *keys: bytes) -> int:

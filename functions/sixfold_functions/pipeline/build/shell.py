@@ -17,7 +17,7 @@ import shlex
 import signal
 from collections.abc import Mapping
 
-from sixfold import errors
+from sixfold import errors, platform
 from sixfold_functions.pipeline.build import isolation as isolations
 from sixfold_functions.pipeline.build import processes
 from sixfold_functions.pipeline.build.isolation import Isolation
@@ -86,7 +86,7 @@ class Shell:
             self.init = await asyncio.to_thread(processes.init_of, self._isolation.run, self._child.pid)
             if self.init is None:
                 raise ShellError("the build's processes are not visible; the container engine must run on this machine")
-            self._init_handle = os.pidfd_open(self.init)
+            self._init_handle = platform.open_process(self.init)
 
     def configure(self, program: str, environment: Mapping[str, str]) -> None:
         """Sets the shell program that runs the build's commands, and their environment variables.
@@ -153,8 +153,7 @@ class Shell:
             await _kill_init(self._init_handle)
             self._init_handle = -1
         if child is not None:
-            with contextlib.suppress(ProcessLookupError, PermissionError):
-                os.killpg(child.pid, signal.SIGKILL)
+            platform.signal_group(child.pid, signal.SIGKILL)
             if self.init is None:
                 await asyncio.to_thread(processes.end_marked, isolation.run)
             if isolation.user:
@@ -234,7 +233,7 @@ async def _kill_init(handle: int) -> None:
     loop.add_reader(handle, ended.set)
     try:
         with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(handle, signal.SIGKILL)
+            platform.signal_process(handle, signal.SIGKILL)
         await ended.wait()
     finally:
         loop.remove_reader(handle)

@@ -13,7 +13,7 @@ import typer
 from rich.markup import escape
 from rich.table import Column, Table
 
-from sixfold import clock, errors
+from sixfold import clock, errors, platform
 from sixfold.cli import base, output
 from sixfold.waits import Wait
 from sixfold_functions.volume.backup.snapshots import PART_BYTES, Snapshot, SnapshotError
@@ -117,7 +117,7 @@ def get(
                         await asyncio.to_thread(opened.write, part)
                         wait.count(opened.tell(), found.size_bytes, "bytes")
                 opened.flush()
-                os.fsync(opened.fileno())
+                platform.sync_file(opened.fileno())
             partial.rename(file)
             return found
 

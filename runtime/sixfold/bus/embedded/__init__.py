@@ -14,6 +14,7 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
+from sixfold import platform
 from sixfold.bus.base import BusUnavailableError
 from sixfold.files.lock import FileLock, LockHeldError
 
@@ -59,9 +60,6 @@ class Settings:
 # socket is in a private folder, `$XDG_RUNTIME_DIR/sixfold-UID` or `/tmp/sixfold-UID`, and its name is a hash of the
 # log's folder.
 
-SOCKET_PATH_BYTES_MAX = 100
-"""sockaddr_un has 108 bytes, including the terminating zero."""
-
 
 def acquire(folder: Path) -> FileLock | None:
     """Locks `folder`. Returns None if another process has the lock.
@@ -89,7 +87,7 @@ def socket_path(folder: Path, name: str = "bus") -> Path:
     """
     folder = folder.absolute()
     path = folder / f"{name}.sock"
-    if len(os.fsencode(path)) <= SOCKET_PATH_BYTES_MAX:
+    if len(os.fsencode(path)) <= platform.SOCKET_PATH_BYTES_MAX:
         return path
     base = Path(os.environ.get("XDG_RUNTIME_DIR") or tempfile.gettempdir())
     private = base / f"sixfold-{os.getuid()}"

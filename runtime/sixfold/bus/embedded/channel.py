@@ -30,7 +30,7 @@ from typing import NamedTuple, Self
 import msgspec
 
 from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, platform
 from sixfold.bus import validation
 from sixfold.bus.base import BusError, NewRecord, Record, TopicPartition
 from sixfold.bus.embedded import Settings, consumer, protocol, record_batch, socket_path
@@ -86,9 +86,9 @@ class Inbox:
         with contextlib.suppress(OSError, BusError), contextlib.ExitStack() as undo:
             self._path = inbox_path(self._folder, partition)
             opened = undo.enter_context(_datagram_socket())
-            os.fchmod(opened.fileno(), 0o600)  # before the file exists, so that no other user can ever write to it
+            opened.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2 * BATCH_BYTES_MAX)  # the default of macOS is 4 KiB
             self._path.unlink(missing_ok=True)
-            opened.bind(str(self._path))
+            platform.bind_private(opened, self._path)
             self._inode = self._path.stat().st_ino
             asyncio.get_running_loop().add_reader(opened.fileno(), self.read)
             self._socket = opened
@@ -126,7 +126,9 @@ class Inbox:
 
 
 def _datagram_socket() -> socket.socket:
-    return socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+    datagram_socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+    datagram_socket.setblocking(False)
+    return datagram_socket
 
 
 class Outbox:

@@ -13,8 +13,6 @@ import contextlib
 import itertools
 import math
 import secrets
-import socket
-import struct
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol, TypeVar, cast
@@ -22,7 +20,7 @@ from typing import TYPE_CHECKING, Protocol, TypeVar, cast
 import msgspec
 
 from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, platform
 from sixfold.bus.base import BusError, BusUnavailableError
 from sixfold.bus.embedded import Settings, acquire, protocol, socket_path
 from sixfold.waits import Wait
@@ -244,10 +242,12 @@ class _Connection(protocol.FrameProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        peer = transport.get_extra_info("socket")
-        self.owner, _, _ = struct.unpack(
-            "3i", peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
-        )
+        try:
+            self.owner = platform.peer_credentials(transport.get_extra_info("socket")).pid
+        except OSError as error:
+            self.welcome.set_exception(error)
+        except platform.UnsupportedPlatformError as error:  # the owner rejects all connections for the same reason
+            self.welcome.set_exception(BusError(str(error)))
 
     def received(self, message: protocol.Response) -> None:
         if isinstance(message, protocol.Welcome):

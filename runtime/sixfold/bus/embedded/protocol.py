@@ -10,14 +10,12 @@ import abc
 import asyncio
 import itertools
 import os
-import socket
-import struct
 from collections.abc import Callable
 from typing import Any, Protocol, cast
 
 import msgspec
 
-from sixfold import errors
+from sixfold import errors, platform
 from sixfold.bus import changes
 from sixfold.bus.base import (
     BusError,
@@ -498,10 +496,12 @@ class Session(FrameProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         assert self.transport is not None
-        peer = self.transport.get_extra_info("socket")
-        self.process, user, _ = struct.unpack(
-            "3i", peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
-        )
+        try:
+            self.process, user = platform.peer_credentials(self.transport.get_extra_info("socket"))
+        except (OSError, platform.UnsupportedPlatformError) as error:
+            self._log(f"rejected a connection of an unknown user: {error}")
+            self.transport.abort()
+            return
         if user not in (os.getuid(), 0):
             self._log(f"rejected a connection of user {user}; the log belongs to user {os.getuid()}")
             self.transport.abort()

@@ -15,6 +15,7 @@ import apsw
 import msgspec
 
 from sixfold import clock as clocks
+from sixfold import platform
 from sixfold.bus.base import BusError, DiskFullError, Record, TopicPartition, TopicSpec
 from sixfold.bus.changes import StoredLog
 from sixfold.bus.embedded import Settings, protocol, record_batch
@@ -121,7 +122,8 @@ def open_log(folder: Path, settings: Settings) -> apsw.Connection:
     try:
         connection = apsw.Connection(str(path), vfs=settings.vfs)
         _prepare(connection, path, settings)
-        _sync_folder(folder)
+        platform.sync_path(folder)
+        platform.sync_path(folder.parent)
     except apsw.Error as error:
         if connection is not None:
             connection.close()
@@ -152,6 +154,7 @@ def _prepare(connection: apsw.Connection, path: Path, settings: Settings) -> Non
         raise BusError(
             f"{path} has format {version}, expected {_SCHEMA_VERSION}; use the version of sixfold that wrote it"
         )
+    connection.pragma("fullfsync", True)  # only macOS has it, and needs it: see `platform.sync_file`
     mode = connection.pragma("journal_mode", "WAL")
     if mode != "wal":
         raise BusError(f"{path}: expected journal mode wal, got {mode}; the file system may not support it")
@@ -171,15 +174,6 @@ def _prepare(connection: apsw.Connection, path: Path, settings: Settings) -> Non
 
 def _make_private(path: Path) -> None:
     os.close(os.open(path, os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600))
-
-
-def _sync_folder(folder: Path) -> None:
-    for path in (folder, folder.parent):
-        descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
 
 
 # Reading the file without owning it, for checks that must change nothing.

@@ -21,6 +21,7 @@ from aiokafka import errors as kafka
 from aiokafka.protocol.metadata import MetadataRequest
 
 from sixfold import clock as clocks
+from sixfold import platform
 from sixfold.bus.base import (
     BusError,
     BusRefusedError,
@@ -289,12 +290,8 @@ def close_when_silent(opened: Any) -> None:
     if getattr(opened, "closes_when_silent", False) or opened._writer is None:
         return
     opened.closes_when_silent = True
-    with contextlib.suppress(OSError, AttributeError):  # it was just closed, or this is not Linux
-        end = opened._writer.get_extra_info("socket")
-        end.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, SILENT_S * 1000)
-        end.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, SILENT_S // 2)
-        end.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
-        end.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    with contextlib.suppress(OSError, AttributeError):  # it was just closed
+        platform.set_keepalive(opened._writer.get_extra_info("socket"), idle_s=SILENT_S // 2, timeout_s=SILENT_S)
 
 
 def _guard_requests(opened: Any) -> None:

@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 import lmdb
 
 from sixfold import clock as clocks
+from sixfold import platform
 from sixfold.bus.base import BusUnavailableError
 from sixfold.files.lock import FileLock, LockHeldError
 
@@ -150,7 +151,6 @@ def _unpacked(entry: bytes) -> dict[bytes, bytes]:
 # undefined.
 
 _FORMAT = "2"
-_BOOT = Path("/proc/sys/kernel/random/boot_id")
 
 
 class LmdbFile:
@@ -213,7 +213,11 @@ def take(path: Path, number_bytes: int, bytes_max: int) -> LmdbFile | None:
     The file is emptied if it is from before the last reboot. It holds local replicas of tables: each row's key starts
     with the replica's number, `number_bytes` long. Raises OSError, and lmdb.Error if the disk rejects a write.
     """
-    written_by = f"{_FORMAT} {_BOOT.read_text().strip() if _BOOT.exists() else uuid.uuid4()}".encode()
+    try:
+        boot_id = platform.boot_id().decode().strip()
+    except platform.UnsupportedPlatformError:
+        boot_id = str(uuid.uuid4())  # a reboot cannot be ruled out, so the file is never reused
+    written_by = f"{_FORMAT} {boot_id}".encode()
     lock, boot = FileLock(path.with_suffix(".lock")), path.with_suffix(".boot")
     try:
         lock.acquire()
