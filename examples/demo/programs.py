@@ -6,7 +6,6 @@ The demo runs `python -m examples.demo.programs NAME` in the background. Unlike 
 from __future__ import annotations
 
 import json
-import shutil
 import sys
 from collections.abc import Callable
 from typing import NamedTuple
@@ -26,10 +25,8 @@ class Program(NamedTuple):
 
 
 def _bubblewrap() -> debian.Programs:
-    if shutil.which("bwrap"):
-        return debian.Programs()
     try:
-        return debian.fetch("bubblewrap", ["bubblewrap"])
+        return debian.find("bwrap", ["bubblewrap"])
     except debian.PackageError as error:
         raise debian.PackageError(f"{error}; install the package bubblewrap") from error
 

@@ -238,7 +238,7 @@ class Root(LazyGroup):
 app = typer.Typer(
     name="sixfold",
     cls=Root,
-    help="An event-driven function framework on Kafka, and a small cloud written as its functions.",
+    help="An event-driven function framework on Kafka, and a small cloud built on it.",
     epilog="Create a project with `sixfold init shop`, or start all services with `sixfold up`.",
     rich_markup_mode="rich",
     no_args_is_help=True,
@@ -283,7 +283,7 @@ def root(
         bool, typer.Option("--version", callback=_version, is_eager=True, help="Print the version and exit.")
     ] = False,
 ) -> None:
-    """An event-driven function framework on Kafka, and a small cloud written as its functions."""
+    """An event-driven function framework on Kafka, and a small cloud built on it."""
 
 
 def main(arguments: list[str] | None = None) -> Any:

@@ -26,7 +26,7 @@ from rich.text import Text
 
 from sixfold import clock as clocks
 from sixfold import errors, platform
-from sixfold.cli import base, output
+from sixfold.cli import base, output, progress
 from sixfold.files import private_files
 from sixfold.files.lock import FileLock, LockHeldError
 from sixfold.process import Process
@@ -93,7 +93,7 @@ def protect_server(
         topics.check_name(name or DEFAULT_NAME)
         server = _server_of(address, user, ca_file)
         password = _password(password_file, user)
-        with Wait("looking for MariaDB; fetching it from Debian's packages takes about a minute, once"):
+        with progress.reporting():
             version = engine.programs().version("mariadbd")
     except errors.SixfoldError as error:
         output.fail(error)
