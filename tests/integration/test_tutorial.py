@@ -31,12 +31,13 @@ GATEWAY = """"$(python -c "import json; print(json.load(open('.sixfold/gateway.j
 
 
 @pytest.mark.slow
+@pytest.mark.needs("curl")
 @pytest.mark.timeout(600)
 def test_a_reader_with_the_wheel_ends_the_tutorial_with_a_working_application(tmp_path: Path) -> None:
-    """Only the port differs from the page, and the wheel's dependencies are those of the tests."""
+    """Only the port differs from the page, and the environment has only what the extra `gateway` installs."""
     folder = tmp_path / "box-office"
     folder.mkdir()
-    releases.install(releases.wheel(ROOT, tmp_path / "dist"), folder / ".venv")
+    releases.install_with(releases.wheel(ROOT, tmp_path / "dist"), folder / ".venv", releases.requirements("gateway"))
     script = ["source .venv/bin/activate"]
     for block in Page(ROOT / "docs" / "tutorial.md").blocks:
         if block.file:

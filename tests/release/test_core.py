@@ -4,58 +4,29 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
-import sysconfig
-import tomllib
-import venv
 from collections.abc import Iterator
-from importlib import metadata
 from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
-from packaging.utils import canonicalize_name
 from tests.support import releases
 from tests.support.pages import ROOT, Page
 
 from sixfold import capability, extras
 
-PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 PACKAGES_MAX = 30
 BYTES_MAX = 80_000_000
 FILES = {block.file: block.text for block in Page(ROOT / "README.md").blocks if block.file}
 ORDER = '{"customer": "ada", "amount_cents": 40000}'
 
 
-def resolve(requirements: list[str]) -> dict[str, metadata.Distribution]:
-    """Returns the installed distributions that `requirements` need, directly or indirectly."""
-    distributions: dict[str, metadata.Distribution] = {}
-    pending = [Requirement(text) for text in requirements]
-    while pending:
-        requirement = pending.pop()
-        name = canonicalize_name(requirement.name)
-        is_needed = requirement.marker is None or requirement.marker.evaluate({"extra": ""})
-        if is_needed and name not in distributions:
-            distributions[name] = metadata.distribution(name)
-            pending += map(Requirement, distributions[name].requires or ())
-    return distributions
-
-
 class Installation:
-    """A virtual environment with the wheel and only the given packages, which are links to those of the tests."""
+    """A directory with the README's files, and a virtual environment with only the wheel and `requirements`."""
 
     def __init__(self, directory: Path, wheel: Path, requirements: list[str]) -> None:
         self.directory = directory
         self.bin = directory / ".venv" / "bin"
-        venv.create(self.bin.parent, symlinks=True)
-        uv = Path(sys.executable).with_name("uv")
-        releases.run(
-            uv, "pip", "install", "--python", self.bin / "python", "--no-deps", "--offline", "--no-cache", wheel
-        )
-        [self.packages] = self.bin.parent.glob("lib/*/site-packages")
-        files = [file for distribution in resolve(requirements).values() for file in distribution.files or ()]
-        for name in {file.parts[0] for file in files} - {"..", "__pycache__"}:
-            (self.packages / name).symlink_to(Path(sysconfig.get_path("purelib"), name))
+        self.packages = releases.install_with(wheel, self.bin.parent, requirements)
         for name, text in FILES.items():
             (directory / name).write_text(text)
 
@@ -80,7 +51,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def core(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installation]:
-    installation = Installation(tmp_path_factory.mktemp("core"), wheel, PROJECT["dependencies"])
+    installation = Installation(tmp_path_factory.mktemp("core"), wheel, releases.requirements())
     yield installation
     installation.call("down")
 
@@ -136,7 +107,7 @@ def test_a_command_that_needs_an_extra_names_it(core: Installation, command: str
 
 @pytest.mark.parametrize("extra", extras.MODULES)
 def test_the_modules_of_an_extra_are_those_of_its_requirements(extra: str) -> None:
-    requirements = PROJECT["optional-dependencies"][extra]
+    requirements = releases.PROJECT["optional-dependencies"][extra]
     expected = {Requirement(text).name for text in requirements}
     if "sixfold[gateway]" in requirements:
         expected = expected - {"sixfold"} | set(extras.MODULES["gateway"])
@@ -144,7 +115,7 @@ def test_the_modules_of_an_extra_are_those_of_its_requirements(extra: str) -> No
 
 
 def test_the_readmes_test_passes_with_only_pytest_added(wheel: Path, tmp_path: Path) -> None:
-    installation = Installation(tmp_path, wheel, [*PROJECT["dependencies"], "pytest"])
+    installation = Installation(tmp_path, wheel, releases.requirements("test"))
     assert "1 passed" in releases.run(installation.bin / "python", "-m", "pytest", cwd=tmp_path)
 
 
@@ -152,7 +123,7 @@ def test_the_readmes_test_passes_with_only_pytest_added(wheel: Path, tmp_path: P
 @pytest.mark.kafka
 def test_the_core_runs_the_readmes_function_on_kafka(wheel: Path, kafka_bootstrap: str, tmp_path: Path) -> None:
     """With other names, because the cluster is shared."""
-    installation = Installation(tmp_path, wheel, PROJECT["dependencies"])
+    installation = Installation(tmp_path, wheel, releases.requirements())
     prefix = f"core{os.urandom(4).hex()}"
     app = FILES["app.py"].replace("OrderPlaced(Event,", f'OrderPlaced(Event, type="{prefix}.order",')
     app = app.replace("LimitReached(Event,", f'LimitReached(Event, type="{prefix}.limit",')
@@ -168,9 +139,7 @@ def test_the_core_runs_the_readmes_function_on_kafka(wheel: Path, kafka_bootstra
 
 @pytest.mark.slow
 def test_the_gateway_runs_without_the_services(wheel: Path, tmp_path: Path) -> None:
-    installation = Installation(
-        tmp_path, wheel, [*PROJECT["dependencies"], *PROJECT["optional-dependencies"]["gateway"]]
-    )
+    installation = Installation(tmp_path, wheel, releases.requirements("gateway"))
     try:
         result = installation.call("--app", "app.py", "up", "--detach", "--port", "0")
         assert result.returncode == 0, result.stderr

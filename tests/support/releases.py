@@ -6,12 +6,17 @@ import os
 import subprocess
 import sys
 import sysconfig
+import tomllib
 import venv
+from importlib import metadata
 from pathlib import Path
 
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 from tests.conftest import missing
 
 ROOT = Path(__file__).parents[2]
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 BEFORE_THE_FIRST = "f7afcf3a"
 """Stands for the previous release until a commit has a tag such as `v0.1.0`."""
 
@@ -52,10 +57,40 @@ def install(built: Path, folder: Path) -> Path:
 
     The dependencies are those of the tests. Their folder is no site folder there, so it does not lead to the source tree.
     """
-    venv.create(folder, symlinks=True)
-    python = folder / "bin" / "python"
-    options = ("--quiet", "--no-deps", "--no-index", "--no-compile", "--disable-pip-version-check")
-    run(sys.executable, "-m", "pip", "--python", python, "install", *options, built, cwd=folder)
-    [packages] = folder.glob("lib/*/site-packages")
+    packages = install_with(built, folder, [])
     (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
     return folder / "bin" / "sixfold"
+
+
+def install_with(built: Path, directory: Path, texts: list[str]) -> Path:
+    """Creates a virtual environment with only a wheel and the requirements `texts`. Returns its site-packages.
+
+    The requirements are links to the packages of the tests, so no network is needed.
+    """
+    venv.create(directory, symlinks=True)
+    uv = Path(sys.executable).with_name("uv")
+    run(uv, "pip", "install", "--python", directory / "bin" / "python", "--no-deps", "--offline", "--no-cache", built)
+    [packages] = directory.glob("lib/*/site-packages")
+    files = [file for distribution in _resolve(texts).values() for file in distribution.files or ()]
+    for name in {file.parts[0] for file in files} - {"..", "__pycache__"}:
+        (packages / name).symlink_to(Path(sysconfig.get_path("purelib"), name))
+    return packages
+
+
+def requirements(extra: str = "") -> list[str]:
+    """Returns the requirements of the core, and those of `extra`."""
+    return [*PROJECT["dependencies"], *(PROJECT["optional-dependencies"][extra] if extra else ())]
+
+
+def _resolve(texts: list[str]) -> dict[str, metadata.Distribution]:
+    """Returns the installed distributions that the requirements `texts` need, directly or indirectly."""
+    distributions: dict[str, metadata.Distribution] = {}
+    pending = [Requirement(text) for text in texts]
+    while pending:
+        requirement = pending.pop()
+        name = canonicalize_name(requirement.name)
+        is_needed = requirement.marker is None or requirement.marker.evaluate({"extra": ""})
+        if is_needed and name not in distributions:
+            distributions[name] = metadata.distribution(name)
+            pending += map(Requirement, distributions[name].requires or ())
+    return distributions
