@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import functools
 import importlib.util
+import shlex
+import sys
 
 from sixfold.errors import UsageError
 
@@ -33,7 +35,8 @@ def is_installed(extra: str | None) -> bool:
 
 def install_command(extra: str) -> str:
     """Returns the shell command that adds `extra` to this installation."""
-    return f"pip install 'sixfold[{extra}]'"
+    # The pip of another environment would look the name up on PyPI, where Sixfold is not published.
+    return f"{shlex.quote(sys.executable)} -m pip install 'sixfold[{extra}]'"
 
 
 def require(extra: str | None, feature: str) -> None:

@@ -81,7 +81,7 @@ for name, verb in main.Root().verbs().items():
     try:
         main.load(name, verb)
     except extras.MissingExtraError as error:
-        print(name, str(error).rpartition(": ")[2])
+        print(name, str(error).rpartition(" -m ")[2])
 """
     output = releases.run(core.bin / "python", "-c", script, cwd=core.directory)
     commands = dict(line.split(" ", 1) for line in output.splitlines())
@@ -102,7 +102,7 @@ for name, verb in main.Root().verbs().items():
 def test_a_command_that_needs_an_extra_names_it(core: Installation, command: str, extra: str) -> None:
     result = core.call(*command.split())
     assert (result.returncode, result.stdout) == (2, "")
-    assert result.stderr.endswith(f"install it: pip install 'sixfold[{extra}]'\n")
+    assert result.stderr.endswith(f"install it: {core.bin}/python -m pip install 'sixfold[{extra}]'\n")
 
 
 @pytest.mark.parametrize("extra", extras.MODULES)
