@@ -199,7 +199,7 @@ class JobStarted(Event):
 
 
 def block(event, context):
-    print("handler is busy", flush=True)
+    print("handler is busy", os.getpid(), flush=True)
     time.sleep(600)
 
 
@@ -216,11 +216,13 @@ def test_a_busy_handler_ends_with_its_parent_on_simulated_macos(sixfold: Sixfold
     succeed(sixfold, "--app", str(sixfold.app), "publish", "job.started", "--data", '{"number": 1}')
     as_lambda = ("--lambda", f"{sixfold.app}:block", "--topic", "job.started")
     process = sixfold.start("run", *(as_lambda if kind == "lambda" else (str(sixfold.app),)))
-    until(process, "handler is busy")
-    pids = leftovers.processes_of(sixfold.data_dir)
-    for pid in pids:
-        os.kill(pid, signal.SIGKILL)
-    process.communicate(timeout=60)  # returns when the handler's process has closed its output too
+    handler = int(until(process, "handler is busy").split()[-1])
+    try:
+        for parent in leftovers.processes_of(sixfold.data_dir).keys() - {handler}:
+            os.kill(parent, signal.SIGKILL)
+        eventually(lambda: not leftovers.lives(handler), "the handler's process has ended")
+    finally:
+        platform.signal_group(handler, signal.SIGKILL)
 
 
 @pytest.mark.slow
