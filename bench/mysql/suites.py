@@ -6,6 +6,7 @@ import asyncio
 import json
 import shutil
 import subprocess
+import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from xml.etree import ElementTree
@@ -119,7 +120,7 @@ async def measure(database: Database, plain: Login, tests: Sequence[str] = TESTS
         await login.run(*(f"CREATE DATABASE IF NOT EXISTS {schema}" for schema in SCHEMAS))
     shell = ("--data-dir", str(folder), "mysql", "shell", database.name, "--operator", "--execute")
     grants = ";".join(f"GRANT {each} TO admin" for each in GRANTS)
-    await peers.run(database.system.python, "-m", "sixfold", *shell, grants, environment={})
+    await peers.run(database.sys.executable, "-m", "sixfold", *shell, grants, environment={})
     found = _compare("sysbench", *await asyncio.gather(*map(_sysbench, logins)))
     runs = (asyncio.to_thread(_pymysql, each, folder / f"pymysql-{each.port}") for each in logins)
     found |= _compare("pymysql", *await asyncio.gather(*runs))
