@@ -120,7 +120,7 @@ async def measure(database: Database, plain: Login, tests: Sequence[str] = TESTS
         await login.run(*(f"CREATE DATABASE IF NOT EXISTS {schema}" for schema in SCHEMAS))
     shell = ("--data-dir", str(folder), "mysql", "shell", database.name, "--operator", "--execute")
     grants = ";".join(f"GRANT {each} TO admin" for each in GRANTS)
-    await peers.run(database.sys.executable, "-m", "sixfold", *shell, grants, environment={})
+    await peers.run(sys.executable, "-m", "sixfold", *shell, grants, environment={})
     found = _compare("sysbench", *await asyncio.gather(*map(_sysbench, logins)))
     runs = (asyncio.to_thread(_pymysql, each, folder / f"pymysql-{each.port}") for each in logins)
     found |= _compare("pymysql", *await asyncio.gather(*runs))

@@ -67,7 +67,7 @@ def test_the_core_runs_the_readmes_function(core: Installation) -> None:
     core.run("invoke", "app.py:check_limit", "--data", ORDER)
     core.run("run", "--detach", "app.py")
     assert '{"customer":"ada"}' in core.publish_and_tail()
-    assert "check_limit" in core.run("functions")
+    assert "check-limit" in core.run("functions")
     assert "faults: 0" in core.run("--app", "app.py", "doctor", "--port", "0")
 
 
@@ -145,7 +145,7 @@ def test_the_gateway_runs_without_the_services(wheel: Path, tmp_path: Path) -> N
         assert result.returncode == 0, result.stderr
         assert "pip install 'sixfold[services]'" in result.stderr
         assert '{"customer":"ada"}' in installation.publish_and_tail()
-        assert "check_limit" in installation.run("top", "--once")
+        assert "check-limit" in installation.run("top", "--once")
         assert "http://127.0.0.1" in installation.run("dashboard", "--print")
     finally:
         installation.call("down")

@@ -152,7 +152,8 @@ def functions(
         rows = own_rows
     told: list[dict[str, Any]] = [{"name": each.name, "own": True, "running": each} for each in others]
     told += [{**msgspec.to_builtins(row), "running": running.get(row.name)} for row in rows]
-    output.show(told, as_json=as_json, render=lambda: _declared(others, rows, running))
+    no_functions = "no function is running; to list those in your code, add --app FILE or set SIXFOLD_APP"
+    output.show(told, as_json=as_json, render=lambda: _declared(others, rows, running) if told else no_functions)
     if not as_json and len(rows) < len(names):
         output.draw(f"--all also lists the {len(names) - len(rows)} functions of Sixfold's services")
 

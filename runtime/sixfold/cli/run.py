@@ -262,8 +262,7 @@ def run(
     if reloader := os.environ.pop(entrypoint.RELOADER_VARIABLE, None):
         platform.end_with_parent(int(reloader), signal.SIGTERM)
     wanted, options = split_options(names or [])
-    if every or plan.GATEWAY.name in wanted:
-        extras.require("gateway", "--all" if every else "the gateway")
+    _require_extras(wanted, every=every)
     if detach and (reload or handler):
         raise _usage("--detach cannot be combined with --reload or --lambda")
     if handler and (workers or member_prefix):
@@ -335,6 +334,23 @@ def run(
 
 
 run.passes_options_on = True  # type: ignore[attr-defined]
+
+
+def _require_extras(names: Sequence[str], *, every: bool) -> None:
+    """Raises MissingExtraError if `names` has one of Sixfold's services or functions whose extra is not installed."""
+    if every or plan.GATEWAY.name in names:
+        extras.require("gateway", "--all" if every else "the gateway")
+    for provider in capability.discover():
+        for name in names:
+            is_provided = name.startswith(f"{provider.name}.") or any(
+                name == service.name for service in provider.services
+            )
+            if (
+                is_provided
+                and not extras.is_installed(provider.extra)
+                and not (base.is_reference(name) or base.is_module(name))
+            ):
+                extras.require(provider.extra, name)
 
 
 def _claim(data_dir: Path, bus_url: str) -> None:
@@ -442,9 +458,6 @@ def _functions(
 def _named(name: str, known: capability.Catalog) -> AnyFunction:
     if name in known.functions:
         return known.functions[name]
-    for provider in capability.discover():
-        if name.partition(".")[0] == provider.name:
-            extras.require(provider.extra, name)
     raise capability.unknown(
         "function or service",
         name,
