@@ -66,8 +66,9 @@ class Shell:
     async def run(self, *command: str, stdin: str = "", timeout_s: float = TIMEOUT_S) -> str:
         """Runs `command` and returns its standard output. Raises StepError if it fails or times out."""
         label = shlex.join(command).replace(shlex.join(self.sixfold), "sixfold")
-        async with spawn(*command) as process, deadline(f"`{label}` to finish", timeout_s):
-            stdout, stderr = await process.communicate(stdin.encode())
+        async with spawn(*command, has_input=bool(stdin)) as process, deadline(f"`{label}` to finish", timeout_s):
+            has_reader = process.stdin is not None and not process.stdin.is_closing()
+            stdout, stderr = await process.communicate(stdin.encode() if has_reader else None)
         if process.returncode:
             message = (stderr or stdout).decode(errors="replace").strip()[-_OUTPUT_CHARACTERS_MAX:]
             raise StepError(f"`{label}` failed with exit code {process.returncode}: {message}")
@@ -122,12 +123,12 @@ class Shell:
 
 
 @contextlib.asynccontextmanager
-async def spawn(*command: str, variables: dict[str, str] | None = None) -> AsyncIterator[Process]:
+async def spawn(*command: str, has_input: bool, variables: dict[str, str] | None = None) -> AsyncIterator[Process]:
     """Starts `command` with pipes. Kills it and its children if it still runs after the block. Raises StepError."""
     try:
         process = await asyncio.create_subprocess_exec(
             *command,
-            stdin=PIPE,
+            stdin=PIPE if has_input else DEVNULL,
             stdout=PIPE,
             stderr=PIPE,
             env=environment() | (variables or {}),

@@ -10,6 +10,7 @@ import re
 import shutil
 import signal
 import sys
+import tempfile
 from asyncio.subprocess import DEVNULL, PIPE, STDOUT
 from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
@@ -55,8 +56,9 @@ class Run(NamedTuple):
 class Machine:
     """A user's machine with a source archive of Sixfold: no `.git`, and a space in its path."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, bin_directory: Path) -> None:
         self.directory = directory
+        self._bin_directory = bin_directory
         self.source = directory / "source archive"
         for name in ("examples", "tests/kafka"):
             shutil.copytree(ROOT / name, self.source / name)
@@ -68,16 +70,14 @@ class Machine:
 
     def remove_programs(self, *names: str) -> None:
         """Takes programs off the PATH, and empties the cache of fetched ones."""
-        bin_directory = self.directory / "bin"
-        bin_directory.mkdir()
         for program in Path("/usr/bin").iterdir():
             if program.name not in names:
-                (bin_directory / program.name).symlink_to(program)
+                (self._bin_directory / program.name).symlink_to(program)
         cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "sixfold"
         (self.directory / "cache" / "sixfold").mkdir(parents=True)
         for kafka_jars in cache.glob("kafka-*"):
             (self.directory / "cache" / "sixfold" / kafka_jars.name).symlink_to(kafka_jars)
-        self.environment |= {"PATH": str(bin_directory), "XDG_CACHE_HOME": str(self.directory / "cache")}
+        self.environment |= {"PATH": str(self._bin_directory), "XDG_CACHE_HOME": str(self.directory / "cache")}
 
     async def run(self, *command: str, ctrl_c_at: Sequence[str] = ()) -> Run:
         """Runs `command`, by default the script behind `make demo`. Presses Ctrl-C after each text in `ctrl_c_at`."""
@@ -136,7 +136,9 @@ async def wait_for_text(dashboard: httpx.AsyncClient, page: str, text: str) -> N
 
 @pytest.fixture
 def machine(tmp_path: Path) -> Iterator[Machine]:
-    yield Machine(tmp_path)
+    with tempfile.TemporaryDirectory() as bin_directory:
+        os.chmod(bin_directory, 0o755)  # noqa: S103 (without a sandbox, root runs builds as another user)
+        yield Machine(tmp_path, Path(bin_directory))
     system.kill_processes(leftovers.processes_of(tmp_path))
 
 

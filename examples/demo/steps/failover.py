@@ -39,9 +39,10 @@ class Writer:
             await self._write_until_disconnected()
 
     async def _write_until_disconnected(self) -> None:
-        async with spawn(*self._command, "--skip-reconnect", variables=self._environment) as client:
+        async with spawn(*self._command, "--skip-reconnect", has_input=True, variables=self._environment) as client:
             assert client.stdin and client.stdout and client.stderr
-            for row_id in self._row_ids:
+            while not client.stdin.is_closing():
+                row_id = next(self._row_ids)
                 # The client exits at an error, so it prints the id only if the commit has succeeded.
                 client.stdin.write(f"INSERT INTO {self._table} VALUES ({row_id}); SELECT {row_id};\n".encode())
                 if not await client.stdout.readline():

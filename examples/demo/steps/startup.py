@@ -24,8 +24,8 @@ async def set_up_sandbox(demo: Demo) -> str:
         bubblewrap = await demo.require_program("bwrap")
     except SkipError as error:
         raise SkipError(f"builds run without a sandbox: {error}") from None
-    if shutil.which("bwrap") is None:
-        os.environ["PATH"] = os.pathsep.join([os.environ.get("PATH", os.defpath), os.path.dirname(bubblewrap.path)])
+    if shutil.which("bwrap") != bubblewrap.path:
+        os.environ["PATH"] = os.pathsep.join([os.path.dirname(bubblewrap.path), os.environ.get("PATH", os.defpath)])
     if reason := await asyncio.to_thread(sandbox.missing):
         raise SkipError(f"builds run without a sandbox: {reason}")
     return "bubblewrap isolates builds and deployment scripts"
