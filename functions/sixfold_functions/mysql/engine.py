@@ -124,6 +124,7 @@ class Engine:
         self._clock = clock
         self._running = folder / "running"
         """A file with the kernel's boot id. It exists from the server's start until its files are synced to disk."""
+        self._temporary = folder / "tmp"
         self._process: asyncio.subprocess.Process | None = None
         self._admin: protocol.Connection | None = None
         self._log_start = 0
@@ -169,9 +170,17 @@ class Engine:
 
     async def install(self, data: Path) -> None:
         """Creates MariaDB's system tables in the empty folder `data`."""
-        with self._options(data) as (options, key_file):
+        private_files.make_folder(self._temporary)
+        # The script splits paths at spaces, so it gets the directories as descriptors.
+        with (
+            _open_directory(data) as data_descriptor,
+            _open_directory(self._temporary) as temporary_descriptor,
+            self._options(
+                platform.descriptor_path(data_descriptor), platform.descriptor_path(temporary_descriptor)
+            ) as (options, key_file),
+        ):
             script = (self.programs.path("mariadb-install-db"), *options, "--skip-test-db", "--skip-name-resolve")
-            await self._spawn(script, [key_file])
+            await self._spawn(script, [key_file, data_descriptor, temporary_descriptor])
         assert self._process is not None
         try:
             code = await self._process.wait()
@@ -187,6 +196,7 @@ class Engine:
         it listens only on its Unix socket.
         """
         private_files.replace(self._running, platform.boot_id())
+        private_files.make_folder(self._temporary)
         user = f"'{OPERATOR}'@'localhost'"
         first = (
             "SET sql_log_bin=0, enforce_storage_engine=NULL;\n"
@@ -194,7 +204,7 @@ class Engine:
             f"GRANT ALL ON *.* TO {user} WITH GRANT OPTION;\n"
         )
         with (
-            self._options(self.data) as (common, key_file),
+            self._options(self.data, self._temporary) as (common, key_file),
             memory_file(first.encode()) as init_file,
             memory_file(self._keys.server_pem([host, *names] if host else [])) as pem,
         ):
@@ -220,9 +230,7 @@ class Engine:
             await self._clock.sleep(POLL_S)
 
     @contextlib.contextmanager
-    def _options(self, data: Path) -> Iterator[tuple[list[str], int]]:
-        temporary = self.folder / "tmp"
-        private_files.make_folder(temporary)
+    def _options(self, data: Path, temporary: Path) -> Iterator[tuple[list[str], int]]:
         with memory_file(f"1;{self._keys.derive('files').hex()}\n".encode()) as key_file:
             places = {
                 "basedir": _base(self.programs),
@@ -353,6 +361,15 @@ class Engine:
                 if each["user"] not in ("system user", OPERATOR):
                     with contextlib.suppress(SqlError):  # it has ended by itself
                         await self.admin.execute(f"KILL {each['id']}")
+
+
+@contextlib.contextmanager
+def _open_directory(path: Path) -> Iterator[int]:
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
 
 
 def _sync(folder: Path) -> None:
