@@ -13,10 +13,11 @@ from typing import Annotated
 
 import typer
 from examples.demo import data_directory, system
-from examples.demo.context import APP, Demo, SkipError, has_services
+from examples.demo.context import APP, Demo, SkipError
 from examples.demo.steps import STEPS, Step
 from examples.demo.system import CLOCK, Shell, StepError
 
+from sixfold import platform
 from sixfold.cli import base, main, output
 from sixfold.errors import SixfoldError
 
@@ -69,7 +70,7 @@ def _dashboard_arguments(shell: Shell) -> list[str]:
     if shell.bus_url != base.BUS_URL or "SIXFOLD_BUS" in os.environ:
         arguments += ["--bus", shell.bus_url]
     arguments += ["--app", system.short_path(APP), "up", "--dashboard"]
-    if not has_services():
+    if not platform.has_procfs():
         arguments += ["--only", "iam"]
     return arguments
 
@@ -118,7 +119,7 @@ async def _run_steps(demo: Demo) -> list[Step]:
     if await data_directory.prepare(shell.data_dir, shell.bus_url):
         demo.print("It continues with the data of an earlier run.")
     demo.owns_data_dir = True
-    if has_services():
+    if platform.has_procfs():
         demo.start_program_searches()
     skipped: list[Step] = []
     for number, step in enumerate(STEPS, 1):

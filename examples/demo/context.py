@@ -120,8 +120,3 @@ class Demo:
         if program.error:
             raise SkipError(program.error)
         return program
-
-
-def has_services() -> bool:
-    """Whether Sixfold's services can run on this machine. They need Linux."""
-    return (system.PROC / "self").exists()

@@ -17,10 +17,9 @@ from pathlib import Path
 from typing import Any
 
 from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, platform
 
 CLOCK = clocks.SystemClock()
-PROC = Path("/proc")
 TIMEOUT_S = 120.0
 """Default time limit of a command, and of a wait for a result."""
 STOP_TIMEOUT_S = 40.0
@@ -189,11 +188,11 @@ def _deployed_pids(data_dir: Path) -> set[int]:
     # The deployment agent sets INSTANCE_ROOT for each script, and the script's children inherit it.
     prefix = b"INSTANCE_ROOT=" + os.fsencode(data_dir / "deploy" / "instances") + b"/"
     pids = set()
-    for directory in PROC.glob("[0-9]*"):
+    for pid in platform.process_ids() if platform.has_procfs() else ():
         with contextlib.suppress(OSError):  # the process has exited, or belongs to another user
-            variables = (directory / "environ").read_bytes().split(b"\0")
+            variables = Path(platform.process_path(pid, "environ")).read_bytes().split(b"\0")
             if any(variable.startswith(prefix) for variable in variables):
-                pids.add(int(directory.name))
+                pids.add(pid)
     return pids
 
 

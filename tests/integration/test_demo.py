@@ -29,7 +29,6 @@ from sixfold.bus import BusUnavailableError
 from sixfold.supervisor import entrypoint, supervisor
 
 pytestmark = pytest.mark.timeout(480)
-WITHOUT_PROC = "from examples.demo import __main__, system; system.PROC /= 'absent'; __main__.app()"
 
 
 class Run(NamedTuple):
@@ -137,7 +136,7 @@ async def wait_for_text(dashboard: httpx.AsyncClient, page: str, text: str) -> N
 @pytest.fixture
 def machine(tmp_path: Path) -> Iterator[Machine]:
     with tempfile.TemporaryDirectory() as bin_directory:
-        os.chmod(bin_directory, 0o755)  # noqa: S103 (without a sandbox, root runs builds as another user)
+        os.chmod(bin_directory, 0o755)
         yield Machine(tmp_path, Path(bin_directory))
     system.kill_processes(leftovers.processes_of(tmp_path))
 
@@ -182,9 +181,10 @@ async def test_steps_whose_programs_are_missing_are_skipped_and_the_others_run(m
 
 
 @pytest.mark.slow
-async def test_only_the_function_runs_without_linux_and_a_skip_fails_in_ci(machine: Machine) -> None:
+async def test_only_the_function_runs_on_macos_and_a_skip_fails_in_ci(machine: Machine) -> None:
     machine.environment["CI"] = "true"
-    run = await machine.run(sys.executable, "-c", WITHOUT_PROC)
+    machine.environment["PYTHONPATH"] = str(ROOT / "tests" / "support" / "macos")
+    run = await machine.run()
     assert run.skipped == list(steps.STEPS[1:])
     assert "the services need Linux" in run.result(steps.START)
     assert run.exit_code == 1

@@ -7,9 +7,10 @@ import contextlib
 import os
 import shutil
 
-from examples.demo.context import APP, Demo, SkipError, has_services
+from examples.demo.context import APP, Demo, SkipError
 from examples.demo.system import deadline, short_path
 
+from sixfold import platform
 from sixfold.supervisor import control
 from sixfold_functions import sandbox
 
@@ -18,7 +19,7 @@ _NEEDS_LINUX = "the services need Linux; use a container or a virtual machine (d
 
 async def set_up_sandbox(demo: Demo) -> str:
     """Puts bubblewrap on the PATH of the demo's commands, and checks that it works."""
-    if not has_services():
+    if not platform.has_procfs():
         raise SkipError(_NEEDS_LINUX)
     try:
         bubblewrap = await demo.require_program("bwrap")
@@ -33,7 +34,7 @@ async def set_up_sandbox(demo: Demo) -> str:
 
 async def start_system(demo: Demo) -> str:
     """Starts `sixfold up`, and waits until all its processes are ready."""
-    if not has_services():
+    if not platform.has_procfs():
         raise SkipError(_NEEDS_LINUX)
     demo.log(f"$ sixfold up --app {short_path(APP)}")
     await demo.shell.start("up", "--app", str(APP), "--port", "0")
