@@ -216,6 +216,8 @@ def is_sealing(function: AnyFunction) -> bool:
                     f"{function.name}: a filter cannot read the encrypted field {name}; test it in the handler"
                 )
     found = sealed_types((*function.emits, *function.replies))
+    if found or sealed_types(function.on):
+        extras.require("services", f"an encrypted field of {function.name}")
     if function.cpu_bound and (found or sealed_types(function.on)):
         raise errors.DeclarationError(
             f"{function.name}: cpu_bound=True does not support encrypted fields; decrypt them in another function"

@@ -94,6 +94,7 @@ for name, verb in main.Root().verbs().items():
     ("command", "extra"),
     [
         ("up", "gateway"),
+        ("dashboard", "gateway"),
         ("run gateway", "gateway"),
         ("run volume.storage --copy a1", "services"),
         ("mysql up a", "services"),
@@ -103,6 +104,13 @@ def test_a_command_that_needs_an_extra_names_it(core: Installation, command: str
     result = core.call(*command.split())
     assert (result.returncode, result.stdout) == (2, "")
     assert result.stderr.endswith(f"install it: {core.bin}/python -m pip install 'sixfold[{extra}]'\n")
+
+
+@pytest.mark.parametrize("command", ["schema check", "schema freeze", "kafka-acls", "asyncapi"])
+def test_a_command_that_describes_functions_asks_for_the_app(core: Installation, command: str) -> None:
+    result = core.call(*command.split())
+    assert (result.returncode, result.stdout) == (2, "")
+    assert "--app FILE" in result.stderr
 
 
 @pytest.mark.parametrize("extra", extras.MODULES)

@@ -170,7 +170,7 @@ def _module(name: str) -> types.ModuleType:
         add_path(Path.cwd())
     try:
         return importlib.import_module(name)
-    except Exception as error:
+    except (Exception, SystemExit) as error:
         raise AppReferenceError(f"cannot import {name}: {_said(error)}") from error
 
 
@@ -183,7 +183,7 @@ def _file(path: Path) -> types.ModuleType:
         if loaded is not None and getattr(loaded, "__file__", None) == str(path):
             return loaded
         return _executed(path, name)
-    except Exception as error:
+    except (Exception, SystemExit) as error:
         raise AppReferenceError(f"cannot import {path}: {_said(error)}") from error
 
 
@@ -196,7 +196,7 @@ def _executed(path: Path, name: str) -> types.ModuleType:
     sys.modules[name] = module
     try:
         spec.loader.exec_module(module)
-    except Exception:
+    except BaseException:
         sys.modules.pop(name, None)
         raise
     return module
@@ -241,7 +241,7 @@ def add_path(folder: Path) -> None:
         sys.path.insert(0, str(folder))
 
 
-def _said(error: Exception) -> str:
+def _said(error: BaseException) -> str:
     """Formats `error` for a message, with the file and line of the user code that raised it."""
     if isinstance(error, SyntaxError):
         return f"{type(error).__name__}: {error}"  # a syntax error contains its position, and no user code was running
@@ -319,6 +319,14 @@ def functions(ctx: typer.Context) -> tuple[system_file.DeclaredFunction, ...]:
     """
     recorded = None if settings(ctx).apps else running_system(ctx)
     return (recorded.functions if recorded else ()) or known(ctx).declared
+
+
+def selected_functions(ctx: typer.Context) -> tuple[AnyFunction, ...]:
+    """Returns the functions of `--app`, or else those of Sixfold's services. Raises UsageError if there are none."""
+    selection = known(ctx).user_functions or tuple(known(ctx).functions.values())
+    if not selection:
+        raise UsageError("expected functions, found none; name your code with --app FILE, or set SIXFOLD_APP")
+    return selection
 
 
 def running_system(ctx: typer.Context) -> system_file.System | None:

@@ -60,9 +60,7 @@ def acl(
     Example:  sixfold kafka-acls pipeline.source --format json
     """
     known = base.known(ctx)
-    chosen = (
-        [known.function(name) for name in functions or ()] or known.user_functions or tuple(known.functions.values())
-    )
+    chosen = [known.function(name) for name in functions or ()] or base.selected_functions(ctx)
     if not template.startswith("User:"):
         raise UsageError(f"--principal-template {template!r}: expected a text that starts with User:")
     names = [spec.name for spec in known.topics]
@@ -96,7 +94,7 @@ def asyncapi(
     Example:  sixfold asyncapi --check asyncapi.yaml
     """
     known = base.known(ctx)
-    functions = known.user_functions or tuple(known.functions.values())
+    functions = base.selected_functions(ctx)
     bus_url = base.settings(ctx).bus_url
     made = asyncapi_document.document(
         functions,

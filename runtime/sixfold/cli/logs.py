@@ -73,7 +73,9 @@ def logs(
 def _chosen(names: Sequence[str], folder: Path) -> dict[str, Path]:
     """The log files of the named processes, by default of all. Raises UsageError for a name without a log."""
     if not (known := paths(folder)):
-        raise UsageError(f"there are no logs in {folder}; start the system with `sixfold up`, or check --data-dir")
+        raise UsageError(
+            f"there are no logs in {folder}; start the system with `sixfold up` or `sixfold run --detach`, or check --data-dir"
+        )
     return {name: known[name] for name in control.matching(names, list(known))}
 
 

@@ -56,7 +56,7 @@ class LazyGroup(typer.core.TyperGroup):
         verb = self.verb(cmd_name)
         if verb is None:
             return None
-        if self._summarising:
+        if self._summarising or (ctx.resilient_parsing and not extras.is_installed(verb.extra)):
             note = "" if extras.is_installed(verb.extra) else f" (needs the extra `{verb.extra}`)"
             return typer.core.TyperCommand(name=cmd_name, help=verb.summary + note, rich_help_panel=verb.panel)
         return _add_global_options(load(cmd_name, verb), self.params)
@@ -71,6 +71,8 @@ class LazyGroup(typer.core.TyperGroup):
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         if (verb := self.verb(args[0])) is not None:
+            if ctx.resilient_parsing and not extras.is_installed(verb.extra):  # a completion must print no error
+                return args[0], self.get_command(ctx, args[0]), args[1:]
             command = load(args[0], verb, args[1:], has_apps=bool(ctx.params.get("app")))
             return args[0], _add_global_options(command, self.params), args[1:]
         names: dict[str, Any] = dict.fromkeys(self.verbs())  # the names are sufficient for "did you mean"

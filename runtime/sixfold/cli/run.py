@@ -171,16 +171,21 @@ def _detach(data_dir: Path) -> Callable[[], None]:
     """Forks, so that the command continues in the background. Returns a callback, in the child process only.
 
     When the child is ready, it calls the callback. The child's output then goes to a log file, and the parent exits. If
-    the child ends before it is ready, the parent exits with the child's exit code.
+    the child ends before it is ready, the parent exits with the child's exit code. If the parent is interrupted, it
+    stops the child.
     """
     reading, writing = os.pipe()
     if child := os.fork():
         os.close(writing)
-        with (
-            progress.reporting(),
-            Wait("waiting for the functions to start", f"see their logs in {data_dir / logs.FOLDER}"),
-        ):
-            is_ready = os.read(reading, 1)
+        for number in (signal.SIGTERM, signal.SIGHUP):
+            signal.signal(number, lambda number, _: sys.exit(128 + number))
+        reason = f"your code is being imported, or see the logs in {data_dir / logs.FOLDER}"
+        try:
+            with progress.reporting(), Wait("waiting for the functions to start", reason):
+                is_ready = os.read(reading, 1)
+        except BaseException:  # the child has its own session, and no command could find it yet
+            os.kill(child, signal.SIGTERM)
+            raise
         if is_ready:
             raise typer.Exit
         code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])

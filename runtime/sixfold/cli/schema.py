@@ -50,6 +50,7 @@ def subject(ctx: typer.Context, folder: Path | None) -> tuple[Path, list[type[Ev
     These are the classes of `--app`, or all classes if that option is not set. A class that writes JSON has an Avro
     schema too, which describes its fields. A class is omitted with a warning if Avro has no type for a field.
     """
+    base.selected_functions(ctx)  # without the services, their frozen schemas have no classes
     known = base.known(ctx)
     classes = [cls for cls in known.events.values() if _is_described(cls)]
     if not known.user_functions:

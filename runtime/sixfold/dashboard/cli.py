@@ -12,7 +12,7 @@ import typer
 from rich.markup import escape
 
 from sixfold import clock as clocks
-from sixfold import platform
+from sixfold import extras, platform
 from sixfold.cli import base, output
 from sixfold.dashboard import tokens
 from sixfold.errors import UsageError
@@ -42,6 +42,7 @@ def dashboard(
     if url is None:
         system = system_file.running(data_dir)
         if system is None or not system.gateway_url:
+            extras.require("gateway", "the dashboard")
             raise UsageError(f"no gateway runs on {data_dir}; start it with `sixfold up`, or name one with --url")
         url = system.gateway_url
     if not re.fullmatch(r"https?://[\w.\[\]:-]+/?", url):

@@ -197,7 +197,9 @@ async def _exchange(data_dir: Path, asked: Request) -> Reply:
         with platform.socket_address(data_dir / FOLDER / SOCKET) as path:
             reader, writer = await asyncio.open_unix_connection(path, limit=_REPLY_BYTES_MAX)
     except OSError as error:
-        raise NoSystemError(f"no system runs on {data_dir}; start it with `sixfold up`, or check --data-dir") from error
+        raise NoSystemError(
+            f"no system runs on {data_dir}; start it with `sixfold up` or `sixfold run --detach`, or check --data-dir"
+        ) from error
     try:
         writer.write(msgspec.json.encode(asked) + b"\n")
         await writer.drain()

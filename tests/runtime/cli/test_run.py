@@ -364,3 +364,19 @@ async def test_an_event_that_kills_its_process_becomes_a_dead_letter(
     assert {name for name, _ in calls} == set(IMAGES)
     assert seen(sixfold, "count") == [(name, 1) for name in IMAGES], "another function notices nothing"
     assert re.search(r"topic=image|image:0:2", said)
+
+
+def test_an_app_that_exits_at_its_import_is_an_error(sixfold: Sixfold) -> None:
+    sixfold.rewrite("import sys\nsys.exit(0)\n")
+    assert "SystemExit" in sixfold.bad("run", str(sixfold.app), code=2)
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_an_interrupted_detach_leaves_no_process(sixfold: Sixfold, number: signal.Signals) -> None:
+    """The output ends only when the child, which shares it, has ended too."""
+    sixfold.rewrite("import threading\nthreading.Event().wait(300)\n")
+    process = sixfold.start("run", "--detach", str(sixfold.app))
+    until(process, "waiting for the functions to start")
+    process.send_signal(number)
+    process.communicate(timeout=30)
+    assert process.returncode == 128 + number
