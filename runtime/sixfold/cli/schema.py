@@ -50,16 +50,21 @@ def subject(ctx: typer.Context, folder: Path | None) -> tuple[Path, list[type[Ev
     These are the classes of `--app`, or all classes if that option is not set. A class that writes JSON has an Avro
     schema too, which describes its fields. A class is omitted with a warning if Avro has no type for a field.
     """
-    base.selected_functions(ctx)  # without the services, their frozen schemas have no classes
+    base.selected_functions(ctx)  # without the services, Sixfold's own frozen schemas have no classes
     known = base.known(ctx)
     classes = [cls for cls in known.events.values() if _is_described(cls)]
-    if not known.user_functions:
-        return folder or capability.SCHEMAS, classes
-    installed = set(capability.installed().events.values())
-    own = [cls for cls in classes if cls not in installed]
+    if known.user_functions:
+        installed = set(capability.installed().events.values())
+        classes = [cls for cls in classes if cls not in installed]
+    return folder or _default_directory(ctx), classes
+
+
+def _default_directory(ctx: typer.Context) -> Path:
+    """Returns `schemas` beside the first app, or the directory of Sixfold's own schemas if there is no app."""
+    if not base.known(ctx).user_functions:
+        return capability.SCHEMAS
     place = base.settings(ctx).apps[0].partition(":")[0]
-    beside = Path(place).absolute().parent if place.endswith(".py") else Path.cwd()
-    return folder or beside / "schemas", own
+    return (Path(place).absolute().parent if place.endswith(".py") else Path.cwd()) / "schemas"
 
 
 def _is_described(cls: type[Event]) -> bool:
@@ -174,7 +179,7 @@ async def _both(
     ctx: typer.Context, old: str, new: str | None, folder: Path | None, registry: str | None
 ) -> tuple[_Named, _Named]:
     known = base.known(ctx)
-    where, _ = subject(ctx, folder)
+    where = folder or _default_directory(ctx)
     if new is None:
         name, at, _ = old.partition("@")
         cls = known.event(name)
