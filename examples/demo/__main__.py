@@ -51,7 +51,7 @@ def run_demo(
         command = [sys.executable, "-P", "-m", "sixfold", *arguments, "--host", host, "--port", str(port)]
         os.execv(sys.executable, command)
     started_s = CLOCK.monotonic()
-    skipped = base.run(_run_and_clean_up(demo))
+    skipped = base.serve(_run_and_clean_up(demo))  # the demo reports its waits itself
     if skipped and os.environ.get("CI") == "true":
         titles = "; ".join(step.title for step in skipped)
         output.fail(StepError(f"with CI=true every step must run, but these were skipped: {titles}"))
