@@ -255,6 +255,7 @@ async def test_a_caller_waits_for_its_own_pages_only(system: System, monkeypatch
     assert all("page" in each for each in await pages)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [errors.TemporaryError("the bus is down"), KeyError("a bug")])
 async def test_the_overview_leads_to_the_processes_when_the_functions_cannot_be_read(
     system: System, monkeypatch: pytest.MonkeyPatch, error: Exception

@@ -42,6 +42,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.needs("ip")
 def test_a_zone_that_is_cut_off_reaches_nothing_until_it_is_joined_again() -> None:
     if refusal := cell.refused():

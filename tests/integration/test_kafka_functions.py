@@ -103,6 +103,7 @@ async def transaction(place: buses.Place) -> AsyncIterator[AIOKafkaProducer]:
         yield producer
 
 
+@pytest.mark.slow
 async def test_transaction_markers_are_no_lag(kafka: Bus, cluster: buses.Place, tmp_path: Path) -> None:
     handled: list[int] = []
 
@@ -130,6 +131,7 @@ async def test_transaction_markers_are_no_lag(kafka: Bus, cluster: buses.Place, 
     assert sorted(handled) == list(range(8))
 
 
+@pytest.mark.slow
 async def test_records_in_an_open_transaction_are_lag(kafka: Bus, cluster: buses.Place, tmp_path: Path) -> None:
     handled: list[int] = []
     take = taking("take", handled)
@@ -161,6 +163,7 @@ async def test_a_function_with_standby_gets_standby_copies(kafka: Bus, tmp_path:
         await eventually(lambda: lag() == 0, "it counts what its copies lack", 60)
 
 
+@pytest.mark.slow
 async def test_new_partitions_are_read_soon_and_from_their_beginning(kafka: Bus, tmp_path: Path) -> None:
     handled: list[int] = []
     take = taking("grow", handled, start=LATEST)
@@ -201,6 +204,7 @@ async def test_a_recreated_topic_is_read_from_its_beginning(kafka: Bus, tmp_path
     assert handled == list(range(21))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delivery", ["at-least-once", "exactly-once"])
 async def test_a_busy_function_reads_a_recreated_topic(kafka: Bus, tmp_path: Path, delivery: Delivery) -> None:
     handled: list[int] = []

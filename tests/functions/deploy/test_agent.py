@@ -183,6 +183,7 @@ async def test_a_failure_names_its_script_and_has_codedeploys_code(
     assert said in end.log_tail
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("instance", "script", "said"),
     [

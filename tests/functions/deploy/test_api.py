@@ -301,6 +301,7 @@ def balancer(needs_haproxy: None, cloud: Cloud, tmp_path: Path) -> Iterator[str]
         yield site.balancer.name
 
 
+@pytest.mark.slow
 def test_a_blue_green_deployment_waits_twice_and_is_continued(cloud: Cloud, balancer: str) -> None:
     """Each call ends only its own wait. The group then has the new instances."""
     names = cloud.group(

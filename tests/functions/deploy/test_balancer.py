@@ -169,6 +169,7 @@ async def test_a_server_is_not_drained_while_the_process_before_a_reload_has_a_r
     assert (step.lifecycle_event, step.status, step.message) == ("BlockTraffic", "Succeeded", "")
 
 
+@pytest.mark.slow
 async def test_servers_states_and_weights_return_after_a_reload_and_a_crash(site: Site) -> None:
     await site.ask("weigh", "c", weight=9)
     await site.ask("weigh", "a", weight=5)
@@ -187,6 +188,7 @@ async def test_servers_states_and_weights_return_after_a_reload_and_a_crash(site
     await site.shows(b=("UP", 40))
 
 
+@pytest.mark.slow
 async def test_an_instance_gets_traffic_at_its_current_address_only_when_it_is_healthy(site: Site) -> None:
     site.sick.add("b")
     replaced = await site.ask("allow", "b")

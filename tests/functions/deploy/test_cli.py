@@ -118,6 +118,7 @@ async def test_a_forgotten_instance_is_deployed_to_no_more(system: System) -> No
     assert left == ["f-2"]
 
 
+@pytest.mark.slow
 async def test_a_commit_is_deployed_by_tags_and_paused_continued_and_undone(system: System, tmp_path: Path) -> None:
     for name in ("p-1", "p-2", "p-3"):
         await system.start_agent(name, "paused")

@@ -115,6 +115,7 @@ exec sleep 300
     await eventually(lambda: not leftovers.lives(pid), "the next deployment has stopped it")
 
 
+@pytest.mark.slow
 async def test_a_hook_that_takes_too_long_may_end_by_itself(system: System) -> None:
     await system.start_agent("i-1", local=True)
     files = hooks(
@@ -132,6 +133,7 @@ async def test_a_failing_hook_says_what_the_likely_cause_is(system: System) -> N
     assert "its lines end with CRLF" in (await system.deploy("d2", files)).reason
 
 
+@pytest.mark.slow
 async def test_no_link_that_a_hook_leaves_leads_the_agent_out(system: System) -> None:
     await system.start_agent("i-1", local=True)
     token = system.data_dir / "credentials" / "bootstrap.token"

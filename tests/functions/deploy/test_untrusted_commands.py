@@ -92,6 +92,7 @@ async def test_an_instance_is_in_the_group_of_its_credential_whatever_it_says(pa
     assert (await payroll.commanded("grouped")).instance == "i-1"
 
 
+@pytest.mark.slow
 async def test_an_artifact_is_given_only_to_an_instance_that_is_to_install_it(payroll: System) -> None:
     await payroll.deploy("artifact", HOOK, group="payroll")
     artifact = (await payroll.commanded("artifact")).artifact

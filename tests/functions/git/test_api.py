@@ -76,6 +76,7 @@ def example(shape: Shape, name: str, values: Json) -> Any:
     return {"a": "b"} if shape.type_name == "map" else next(iter(getattr(shape, "enum", ())), "a")
 
 
+@pytest.mark.slow
 def test_every_operation_exists_and_is_denied_to_a_caller_without_permissions(cloud: Cloud, shop: str) -> None:
     assert set(service.OPERATIONS) == set(MODEL.operation_names)
     nobody = cloud.caller()

@@ -62,6 +62,7 @@ def receive_pack_is(script: str, folder: Path, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setenv("PATH", str(wrapper.parent), prepend=":")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("web")
 async def test_a_killed_gateway_publishes_the_event_later(
     git: Git, data_dir: Path, repositories: GitRepositories
@@ -192,6 +193,7 @@ async def test_an_invalid_answer_is_harmless(git: Git, folder: Path, bus: Bus, m
     assert await commits(bus, 1) == [await git.head(folder)]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("web")
 async def test_a_call_that_times_out_while_it_publishes_loses_no_event(git: Git, data_dir: Path, bus: Bus) -> None:
     async with local_server.serving(data_dir, bus, settings=GitSettings(call_timeout_s=3)) as url:

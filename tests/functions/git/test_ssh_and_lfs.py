@@ -153,6 +153,7 @@ async def test_a_push_is_an_event_with_its_pusher_and_options_and_can_be_cloned(
         assert await git.head(git.home / f"{name}-{version}") == head
 
 
+@pytest.mark.slow
 @both_ways
 async def test_a_refused_push_says_why_and_changes_nothing(team: Team, way: str) -> None:
     git, (name, folder) = team.ann.git, await team.repository(way)

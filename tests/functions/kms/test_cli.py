@@ -197,6 +197,7 @@ def test_a_caller_cannot_add_lines_to_the_tail_of_the_trail(capsys: pytest.Captu
     assert "one\\ntwo" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_the_root_key_moves_into_a_token_and_out_of_it(sixfold: Sixfold, tmp_path: Path, softhsm: Path) -> None:
     """The keyset is the same, keys that are left are destroyed."""
     pin = secret(tmp_path, "pin", PIN)

@@ -57,6 +57,7 @@ async def key_material(system: System) -> list[bytes]:
     return [key_store.unwrap(domain, key, version) for key in keys for version in key.versions]
 
 
+@pytest.mark.slow
 async def test_no_secret_is_in_any_record_file_or_log(place: buses.Place, capfd: pytest.CaptureFixture[str]) -> None:
     secrets: list[bytes] = []
     async with running_system(place) as system:
@@ -99,6 +100,7 @@ def shown(value: Any) -> str:
     return value.hex() if isinstance(value, bytes) else str(value)
 
 
+@pytest.mark.slow
 async def test_no_answer_has_a_keys_material(tmp_path: Path) -> None:
     """Not even the operator, who may make every call, gets it: keys are used where they are."""
     asks = ("describe", "encrypt", "generate", "get", "list", "sign")

@@ -79,6 +79,7 @@ def sample(shape: Any, name: str = "") -> Any:
     return special.get(name) or next(iter(shape.metadata.get("enum", ())), plain[shape.type_name])
 
 
+@pytest.mark.slow
 def test_every_operation_exists_and_is_denied_to_a_caller_without_permissions(cloud: Cloud) -> None:
     """The operator gets an answer, or one of AWS's errors for that operation. The page names those that never succeed."""
     model, nobody = models.service("codepipeline"), cloud.caller(service="codepipeline")
@@ -197,6 +198,7 @@ def test_a_faulty_declaration_is_refused_with_its_code(
     assert (found.removeprefix("Invalid"), text in message) == (f"{code}Exception", True), message
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("environment")
 def test_a_commit_that_passes_the_filters_is_built_checked_by_a_function_and_deployed(cloud: Cloud) -> None:
     """Variables and artifacts go from action to action. Other commits start nothing."""

@@ -262,6 +262,7 @@ def document(rng: random.Random, *, of_key: bool) -> str:
     return json.dumps({"Version": "2012-10-17", "Statement": statements[0] if len(statements) == 1 else statements})
 
 
+@pytest.mark.slow
 def test_two_engines_agree_on_ten_thousand_random_cases() -> None:
     rng = random.Random(1)
     verdicts: Counter[tuple[bool, bool]] = Counter()

@@ -151,6 +151,7 @@ async def trimmed(volume: InsideVolume, writer: VolumeWriter, *, above: int = 0)
     await waiting.eventually(have_let_go, "records are let go of", 60.0)
 
 
+@pytest.mark.slow
 async def test_records_stay_while_a_backup_says_that_it_lacks_them(volume: InsideVolume) -> None:
     """Over writers, and though it said so days ago."""
     await say(volume, 0, days_ago=30)
@@ -165,6 +166,7 @@ async def test_records_stay_while_a_backup_says_that_it_lacks_them(volume: Insid
                 await trimmed(volume, writer, above=100)
 
 
+@pytest.mark.slow
 async def test_a_log_lets_go_of_what_its_user_gives_up_and_of_nothing_else(volume: InsideVolume) -> None:
     async def trim(before: str) -> commands.Trimmed:
         return await commands.give_up(volume.bus, volume.name, before, registry=volume.registry, clock=CLOCK)
@@ -197,6 +199,7 @@ async def test_a_log_lets_go_of_what_its_user_gives_up_and_of_nothing_else(volum
         assert "records are kept from LSN" in in_process_cluster.drawn(state)
 
 
+@pytest.mark.slow
 async def test_a_backup_or_a_replica_that_needs_deleted_records_is_told_so(volume: InsideVolume) -> None:
     """A backup has every record from the first on; half of one would restore nothing."""
     async with volume.writer() as writer:
@@ -220,6 +223,7 @@ async def test_a_backup_or_a_replica_that_needs_deleted_records_is_told_so(volum
         assert applied[-1].records == [b"new"]
 
 
+@pytest.mark.slow
 async def test_a_log_stays_as_large_as_its_rule_says(volume: InsideVolume, monkeypatch: pytest.MonkeyPatch) -> None:
     """Over writers, and although a backup lacks the records: it was silent for longer than the writer waits."""
     monkeypatch.setenv("SIXFOLD_VOLUME_BACKUP_WAIT_HOURS", f"{1.0 / 3600}")
@@ -242,6 +246,7 @@ async def test_a_log_stays_as_large_as_its_rule_says(volume: InsideVolume, monke
     assert await retention.rule_of(volume.bus, volume.registry, volume.name) is None
 
 
+@pytest.mark.slow
 async def test_records_go_once_they_are_older_than_the_rule_says_and_none_before(volume: InsideVolume) -> None:
     async with volume.writer() as writer:
         await appended(writer, 30)

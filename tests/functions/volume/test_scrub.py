@@ -79,6 +79,7 @@ async def test_a_scrub_repairs_bits_and_sectors(volume: InsideVolume, monkeypatc
         assert await state_of(volume, copy) == ("up", 0)
 
 
+@pytest.mark.slow
 async def test_damage_is_shown_until_it_can_be_repaired(volume: InsideVolume, tmp_path: Path) -> None:
     """A file that was removed under a running copy, and a flipped bit while no other copy answers."""
     await volume.append_each(RECORDS)
@@ -102,6 +103,7 @@ async def test_damage_is_shown_until_it_can_be_repaired(volume: InsideVolume, tm
     assert await state_of(volume, "a2") == ("up", 0)
 
 
+@pytest.mark.slow
 async def test_damage_that_a_reader_finds_is_mended_without_being_asked_for(volume: InsideVolume) -> None:
     await volume.append_each(RECORDS)
     rot(volume.folder("c1") / "00000002.seg", seed=3)

@@ -24,6 +24,8 @@ from sixfold_functions.volume.storage import frames
 FOREIGN_ID = 12345
 TOPIC = "git.pushed"
 
+pytestmark = pytest.mark.slow  # the data comes from a whole system
+
 
 @pytest.fixture(scope="module")
 def written(tmp_path_factory: pytest.TempPathFactory) -> Path:
@@ -160,7 +162,6 @@ CASES = [
 ]
 
 
-@pytest.mark.slow
 def test_the_data_of_this_version_is_readable_and_each_probe_finds_it(sixfold: Sixfold, folder: Path) -> None:
     """So the versions that capabilities declare are those that their code writes."""
     before = disks.contents(folder)

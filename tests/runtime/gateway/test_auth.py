@@ -337,6 +337,7 @@ async def test_a_call_may_arrive_in_parts(gateway: Running, taken: list[bytes]) 
     assert taken == [RANDOM]
 
 
+@pytest.mark.slow
 async def test_an_incomplete_body_times_out(gateway: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(auth, "BODY_S", 0.05)
     async with connected(gateway) as connection:

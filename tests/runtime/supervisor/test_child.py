@@ -83,6 +83,7 @@ asyncio.run(entrypoint.run_process(entrypoint.Entrypoint(
 """
 
 
+@pytest.mark.slow
 async def test_a_service_that_falls_silent_is_started_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its event loop is blocked, so nothing in it can end it. The next one answers, and is left alone until it has finished."""
     silent_s = 2.0

@@ -352,6 +352,7 @@ async def test_concurrency_is_the_number_of_cpu_bound_processes() -> None:
     await eventually(lambda: not any(Path(f"/proc/{pid}").exists() for pid in pids), "the processes have ended", 10)
 
 
+@pytest.mark.slow
 async def test_a_cpu_bound_handler_that_fails_crashes_or_blocks_costs_only_an_attempt() -> None:
     async with Harness(work, topics=JOBS, clock=SystemClock()) as harness:
         kinds = ("bad", "odd", "stuck", "crash", *[""] * 8)

@@ -76,6 +76,7 @@ async def test_a_snapshot_is_stored_as_a_whole_or_not_at_all(
     assert opened(volume.data_dir / "backups").others == []
 
 
+@pytest.mark.slow
 async def test_the_nodes_delete_behind_a_snapshot_where_replicas_and_new_backups_begin(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -122,6 +123,7 @@ def past(store: object_store.Store, *lsns: int) -> archive.Archive:
     return kept
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shared", [False, True], ids=["restored", "cloned"])
 async def test_a_new_volume_begins_at_the_newest_snapshot_that_fits(tmp_path: Path, shared: bool) -> None:
     kept = past(object_store.open_store(str(tmp_path / "backups")), 14, 24, 44)

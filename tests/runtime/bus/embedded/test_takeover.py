@@ -37,6 +37,7 @@ SOON_S = 10.0
 """Much more than the timeout, for a busy machine."""
 
 
+@pytest.mark.slow
 async def test_killing_the_owner_repeatedly_loses_no_acknowledged_record(processes: Processes, folder: Path) -> None:
     for role in ("idle", "publish", "publish", "consume", "consume"):
         await processes.start(role)
