@@ -30,7 +30,11 @@ def mount(folder: Path, *, size: str) -> str:
     options = f"size={size},mode=0700"
     command = ["mount", "-t", "tmpfs", "-o", options, "tmpfs", str(folder)]
     mounted = subprocess.run(command, capture_output=True, check=False)
-    return f"a small tmpfs cannot be mounted here: {mounted.stderr.decode().strip()}" if mounted.returncode else ""
+    return (
+        "a full disk is simulated with a tmpfs; run the tests as a root user that may mount"
+        if mounted.returncode
+        else ""
+    )
 
 
 def fill(ballast: Path) -> None:
