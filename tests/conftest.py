@@ -8,6 +8,7 @@ import os
 import pwd
 import shutil
 import signal
+import textwrap
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import NoReturn
@@ -76,7 +77,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     if reasons:
         terminalreporter.section("skipped, because this machine lacks something", yellow=True)
     for reason, count in reasons.most_common():
-        terminalreporter.write_line(f"{count:5} {'test ' if count == 1 else 'tests'}  {reason}")
+        terminalreporter.write_line(f"{count:5} {'test ' if count == 1 else 'tests'}  {textwrap.shorten(reason, 300)}")
 
 
 @pytest.fixture(params=["root", "ordinary"])

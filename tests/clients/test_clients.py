@@ -231,6 +231,7 @@ def is_believed(group: Mapping[str, Any], text: str) -> bool:
     return True
 
 
+@pytest.mark.slow
 def test_every_invalid_signature_of_wycheproof_is_refused(token_vectors: Path) -> None:
     """Changed, cut and merged parts, other algorithms, keys for other uses; and what is valid is believed."""
     refused = 0
